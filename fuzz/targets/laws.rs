@@ -26,7 +26,7 @@ use netdb_fuzz::{
 use netdb_gossip_core::time::Time;
 
 const NODES: u8 = 3;
-/// The lifetime of tombstones: short, so that they expire during a run.
+/// The lifetime of tombstones: short, so that they expire or are held during a run.
 const TOMBSTONE_LIFE: Duration = Duration::from_secs(4);
 /// How long the nodes may take to converge on the same rows after the network faults have ended.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_mins(2);
@@ -280,7 +280,7 @@ fn seeds() -> Vec<Vec<u8>> {
             (WAIT, &[250, 5]),
             (MEND, &[0]),
         ],
-        // A row is deleted during a partition that lasts longer than the row's tombstone.
+        // A row is deleted during a partition that lasts longer than the lifetime of tombstones.
         &[(PUT, &[0, 1]), (WAIT, &[200, 2]), (CUT, &[2]), (DELETE, &[0, 1]), (WAIT, &[250, 7])],
         // A node restarts, rewrites one of its two `Owner` rows, and is then partitioned.
         &[

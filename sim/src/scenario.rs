@@ -28,6 +28,7 @@ mod idle;
 mod join_populated;
 mod kill;
 mod large;
+mod later_deletion;
 mod leave;
 mod leftovers;
 mod long_absence;
@@ -128,6 +129,7 @@ pub fn all() -> Vec<Scenario> {
         leave::SCENARIO,
         partition::SCENARIO,
         long_partition::SCENARIO,
+        later_deletion::SCENARIO,
         forgotten::SCENARIO,
         concurrent::SCENARIO,
         forged_future::FEW,

@@ -32,7 +32,7 @@ const LOSER_WINS: Break = Break {
 };
 
 /// Each of these mutations needs a separate build, so only long runs include them.
-const OTHERS: [Break; 10] = [
+const OTHERS: [Break; 11] = [
     Break {
         what: "merge: the write that arrives last wins",
         file: "netdb/core/src/replica/mod.rs",
@@ -46,6 +46,13 @@ const OTHERS: [Break; 10] = [
         rule: "self.life.checked_sub(age)",
         broken: "Duration::ZERO.checked_sub(age)",
         shows: "churn",
+    },
+    Break {
+        what: "tombstones: they are not held for a member that is away",
+        file: "netdb/core/src/replica/tombstone_expiry.rs",
+        rule: "arrived >= since",
+        broken: "arrived < since",
+        shows: "later-deletion",
     },
     Break {
         what: "digest: a write counts as received together with all before it",

@@ -22,7 +22,8 @@ pub struct Config {
     /// The longest interval between comparisons, reached by doubling while nothing differs. At least
     /// `compare_interval`, at most 10 min.
     pub compare_interval_max: Duration,
-    /// How long tombstones are kept. A node that was away for longer is compared in full. 1 s to 24 h.
+    /// How long tombstones are kept. A node that was away for longer is compared in full. The tombstone of a `Cluster`
+    /// row is kept longer while a member may have missed it. 1 s to 24 h.
     pub tombstone_life: Duration,
     /// How long the rows of a restarting node stay visible to readers. 0 to 1 h.
     pub restart_hold: Duration,

@@ -33,6 +33,18 @@ pub enum HealthProblem {
     /// Changes can't be written to disk. The node keeps retrying.
     #[error(transparent)]
     Storage(StorageError),
+    /// A member has been away for so long, or so many `Cluster` rows were deleted meanwhile, that this node has
+    /// forgotten some of the deletions. See the [guarantees](crate#guarantees).
+    #[error(
+        "member {member} may have missed deletions in network {network} that this node has forgotten; if the member \
+         returns, deleted rows that it changed while it was cut off reappear"
+    )]
+    MissedDeletions {
+        /// The network of the deleted rows.
+        network: Name,
+        /// The name of the member that has been away longest, or else its ID.
+        member: String,
+    },
 }
 
 /// Why an entry of a replica's peer list was not reached. The replica keeps retrying.
@@ -108,6 +120,11 @@ fn problems(driver: &Driver) -> Vec<HealthProblem> {
     problems.extend(node.duplicate().map(|(addr, _)| HealthProblem::Duplicate(addr)));
     if let StorageState::Failing { error, .. } = driver.disk.state() {
         problems.push(HealthProblem::Storage(error));
+    }
+    for (network, id) in node.missed_deletions() {
+        let name = members.iter().find(|it| it.member.id == id).and_then(|it| it.name.as_ref());
+        let member = name.map_or_else(|| id.to_string(), Name::to_string);
+        problems.push(HealthProblem::MissedDeletions { network, member });
     }
     problems
 }

@@ -272,3 +272,24 @@ fn dropping_a_test_daemon_removes_its_state_directory() {
     drop(daemon);
     assert!(!state.exists());
 }
+
+#[test]
+fn doctor_names_an_absent_host_that_has_missed_more_deletions_than_are_kept() {
+    use_fast_detection();
+    let test = "doctor_names_an_absent_host_that_has_missed_more_deletions_than_are_kept";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    daemons[1].stop();
+    daemons[0].stop();
+    daemons[0].add_flags(&["--max-tombstones", "1"]);
+    daemons[0].start();
+    let daemon = &daemons[0];
+    for name in ["one", "two"] {
+        create_service(daemon, name, &[]);
+        daemon.ask(daemon.client.remove_service(name)).unwrap();
+    }
+    until_slowly("doctor has a note about the absent host", || {
+        let findings = daemon.ask(daemon.client.findings()).unwrap();
+        findings.iter().any(|it| !it.is_fault && it.what.contains("n1 may have missed deletions"))
+    });
+}

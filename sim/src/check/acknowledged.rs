@@ -1,8 +1,8 @@
 //! Checks that no acknowledged write is lost while its owner is alive.
 //!
 //! After convergence, a row must hold its last acknowledged write, or a scenario write that is no older.
-//! There is one exception: if a partition outlasts a tombstone, the delete can't override a concurrent write
-//! on the other side. Any write without a causal successor may then win.
+//! There is one exception: if a limit or a member's expiry purges a tombstone during a partition, the delete can't
+//! override a concurrent write on the other side. Any write without a causal successor may then win.
 //!
 //! During the run, even under faults, each owner's own rows must hold the last acknowledged write or a later
 //! write.

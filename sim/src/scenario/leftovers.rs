@@ -47,5 +47,6 @@ fn run(world: &mut World) -> Outcome {
             (count > 0).then(|| format!("n{host} stores {count} rows and networks that are gone"))
         })
     };
-    world.await_until("bounds", SETTLE_TIMEOUT, left).map(drop)
+    // The tombstones are held until the last host has been back for two minutes.
+    world.await_until("bounds", Duration::from_mins(3), left).map(drop)
 }

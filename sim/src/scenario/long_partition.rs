@@ -1,5 +1,5 @@
-//! A scenario with a partition that lasts longer than tombstones are kept. No deleted row may reappear, and no live row
-//! may be lost.
+//! A scenario with a partition during which more rows are deleted than tombstones are kept. No deleted row may reappear,
+//! and no live row may be lost.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,6 +25,8 @@ const KEYS: usize = 5;
 
 fn tune(options: &mut Options) {
     options.config.tombstone_life = TOMBSTONE_LIFE;
+    // Otherwise the tombstones would be held for the other side.
+    options.config.max_tombstones = 1;
 }
 
 fn run(world: &mut World) -> Outcome {

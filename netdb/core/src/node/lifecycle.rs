@@ -144,6 +144,13 @@ impl Node {
         self.members.is_isolated(&self.env, &self.store)
     }
 
+    /// The networks in which a limit has purged the tombstone of a `Cluster` row before an absent member received it,
+    /// each with the member that has been away longest. If that member has a write of the row that no other node has
+    /// seen, the row returns with the member. A restart of this node clears the list.
+    pub fn missed_deletions(&self) -> Vec<(Name, NodeId)> {
+        self.store.missed_deletions(&self.members)
+    }
+
     /// The address of another running node with this node's identity, and whether this node is on standby.
     pub fn duplicate(&self) -> Option<(SocketAddr, bool)> {
         self.incarnation.duplicate(&self.env)

@@ -392,6 +392,7 @@ impl Node {
             self.repair.compare_soon(&mut self.env, now, &cluster);
         }
         self.review_absences(now);
+        self.members.review_away(now.mono);
         self.store.prune_retired_writers(&mut self.env, &self.members, now);
     }
 

@@ -289,7 +289,9 @@ impl Node {
             Timer::Gap(network) => self.repair.pull_gaps(cx!(self), now, &network),
             Timer::Pull(network) => self.repair.expire_pull(&mut self.env, now, &network),
             Timer::Replace(network) => self.expire_replacements(now, &network),
-            Timer::Purge(network) => self.store.purge_tombstones(&mut self.env, now, &network),
+            Timer::Purge(network) => {
+                self.store.purge_tombstones(&mut self.env, &self.members, now, &network);
+            }
             Timer::Release(network) => self.release_quarantined(now, &network),
             Timer::Audit(network) => self.handle_audit_timer(now, &network),
             Timer::Hold => self.expire_restart_holds(now),

@@ -5,6 +5,7 @@ mod budget;
 mod bulk;
 mod clocks;
 mod components;
+mod deletions;
 mod diff;
 mod evictions;
 mod forged;
@@ -734,7 +735,7 @@ fn a_node_that_changes_its_generation_keeps_its_rows_in_the_cluster_network() {
 
 #[test]
 fn deletes_survive_a_partition_longer_than_their_tombstones() {
-    let mut net = Net::with(4, |config| config.tombstone_life = Duration::from_secs(5));
+    let mut net = Net::with(4, |config| config.max_tombstones = 1);
     net.run(Duration::from_secs(3));
     net.attach_all();
     for key in ["gone", "kept", "fresh"] {
@@ -746,10 +747,14 @@ fn deletes_survive_a_partition_longer_than_their_tombstones() {
     }
     net.run(Duration::from_secs(10));
     net.write(0, Lifetime::Cluster, "gone", Operation::Delete, b"").unwrap();
+    net.run(Duration::from_secs(1));
+    for operation in [Operation::Create, Operation::Delete] {
+        net.write(0, Lifetime::Cluster, "displaces", operation, b"").unwrap();
+    }
     net.write(2, Lifetime::Cluster, "fresh", Operation::Update, b"2").unwrap();
     net.write(3, Lifetime::Cluster, "more", Operation::Create, b"3").unwrap();
     net.run(Duration::from_secs(40));
-    assert_eq!(net.node(0).networks()[1].tombstones, 0, "forgotten by now");
+    assert_eq!(net.node(0).networks()[1].tombstones, 1, "the first deletion is forgotten by now");
     net.cut.clear();
     net.until(Duration::from_secs(30), |net| {
         let expected = [("fresh", "2"), ("kept", "1"), ("more", "3")];

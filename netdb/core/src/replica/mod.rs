@@ -22,13 +22,15 @@ use netdb_gossip_core::{
 };
 
 pub use self::recent::Recent;
-pub(crate) use self::signed::Usage;
+#[cfg(test)]
+pub(crate) use self::tombstone_expiry::{MAX_HELD, MAX_HOLD_TIME};
 use self::{
     index::{ByRow, ByStamp},
     streams::Streams,
     table_names::TableNames,
     tombstone_expiry::TombstoneExpiry,
 };
+pub(crate) use self::{signed::Usage, tombstone_expiry::may_be_held};
 use crate::{
     clock::Clock,
     digest::Digest,
@@ -326,16 +328,21 @@ impl Replica {
 
     /// Purges expired tombstones, and the oldest tombstones beyond the limit. Returns the purged tombstones.
     pub fn purge(&mut self, now: Time) -> Vec<Arc<Entry>> {
-        self.purge_at(now, Wall(u64::MAX))
+        self.purge_at(now, Wall(u64::MAX), None)
     }
 
     /// Like [`purge`](Self::purge), but restarts the lifetime of tombstones whose timestamp is ahead of `cluster_time`,
-    /// unless the tombstone limit is reached.
-    pub(crate) fn purge_at(&mut self, now: Time, cluster_time: Wall) -> Vec<Arc<Entry>> {
+    /// or which have arrived since `undelivered_since`, unless a limit is reached.
+    pub(crate) fn purge_at(
+        &mut self,
+        now: Time,
+        cluster_time: Wall,
+        undelivered_since: Option<Time>,
+    ) -> Vec<Arc<Entry>> {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
             let Some(entry) = self.dot(&dot).cloned() else { break };
-            if Clock::is_expiry_postponed(cluster_time, &entry) && self.expiry.renew(now, &entry) {
+            if self.expiry.renew((now, cluster_time), &entry, undelivered_since) {
                 continue;
             }
             self.rows.remove(&entry.row);
@@ -344,6 +351,11 @@ impl Replica {
             purged.push(entry);
         }
         purged
+    }
+
+    /// Whether a limit has purged an undelivered tombstone that arrived at or after `away_since`.
+    pub(crate) fn has_dropped_tombstone_since(&self, away_since: Time) -> bool {
+        self.expiry.has_dropped_since(away_since)
     }
 
     /// When the next [`purge`](Self::purge) is due.
@@ -438,7 +450,7 @@ impl Replica {
         self.streams.remove(&entry.dot);
         self.digest.mark_changed(entry.dot.writer.node);
         if entry.is_tombstone() {
-            self.expiry.remove(entry);
+            self.expiry.forget(entry);
         }
         let mark = entry.mark();
         if self.places.remove(&(entry.place(), mark)).is_some() {

@@ -52,6 +52,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Host, |it| later(networks::check_removed_networks(it).map(Ok))),
     Check(Passive, Node, |it| now(networks::address_conflicts(&it.context.endpoints))),
     Check(Passive, Node, |it| later(roster::check_minority(it))),
+    Check(Passive, Host, |it| later(roster::check_missed_deletions(&it.context.db))),
     Check(Passive, Node, |it| later(identity::copied_hosts(it))),
     Check(Passive, Host, |it| later(networks::check_routed(it.context))),
     Check(Passive, Host, |it| later(access::examine(it))),

@@ -1,7 +1,8 @@
 //! Warns when so many hosts are down that this host cannot transfer address ranges, or when it is cut off from a
-//! majority of hosts that may eventually take over its ranges.
+//! majority of hosts that may eventually take over its ranges. Also warns about a host that has missed too many
+//! deletions.
 
-use netdb::{MemberState, NetDb, Stopped};
+use netdb::{HealthProblem, MemberState, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::numbers::{ring::Ring, spaces::SpaceId};
 
@@ -54,6 +55,19 @@ pub(super) async fn check_minority(inputs: &Inputs<'_>) -> Result<Option<Finding
         return Ok(None);
     };
     Ok(Some(warning(Cause::Down, format!("{what}{help}"))))
+}
+
+/// Returns a note if this host has forgotten deletions that an absent host has not received.
+pub(super) async fn check_missed_deletions(db: &NetDb) -> Result<Option<Finding>, Stopped> {
+    Ok(db.health().await?.into_iter().find_map(|problem| {
+        let HealthProblem::MissedDeletions { member, .. } = problem else { return None };
+        let what = format!(
+            "host {member} may have missed deletions that this host has forgotten, because they were too old or too \
+             many. A removed service or row reappears if that host changed it while it was cut off, so check `netdbctl \
+             service ls` when the host returns. If it will never return, run `netdbctl ipam reclaim {member}`"
+        );
+        Some(warning(Cause::Down, what))
+    }))
 }
 
 /// Returns the hours until the majority may take over this host's address ranges, if a warning is due.

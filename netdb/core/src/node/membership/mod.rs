@@ -6,6 +6,7 @@
 
 mod absence;
 mod admissions;
+mod away;
 mod evictions;
 mod list;
 mod peers;
@@ -27,7 +28,7 @@ use netdb_gossip_core::{
 };
 
 pub use self::peers::stored_peers;
-use self::{absence::Absences, admissions::Admissions, evictions::EvictionState};
+use self::{absence::Absences, admissions::Admissions, away::Away, evictions::EvictionState};
 pub(crate) use self::{
     absence::{GIVE_UP_MIN_VERSION, RosterChange},
     peers::NO_ADDRESS,
@@ -56,6 +57,7 @@ pub(crate) struct Membership {
     dismissed: BTreeMap<NodeId, Time>,
     evictions: EvictionState,
     absences: Box<Absences>,
+    away: Away,
     /// The attached nodes of each network.
     attachments: Shared<BTreeMap<Name, AttachedNodes>>,
     saved_peers: Shared<Vec<Member>>,

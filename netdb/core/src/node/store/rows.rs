@@ -4,7 +4,7 @@ use alloc::{sync::Arc, vec::Vec};
 use core::{ops::Bound, time::Duration};
 
 use netdb_gossip_core::{
-    identity::{Generation, Name},
+    identity::{Generation, Name, NodeId},
     time::Now,
 };
 
@@ -13,7 +13,7 @@ use crate::{
     clock::{Clock, MAX_AHEAD, STAMP_HORIZON},
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
     node::{Operation, Write, WriteError, env::Env, membership::Membership, timers::Timer},
-    replica::{Change, Replica},
+    replica::{Change, Replica, may_be_held},
     view::{Filter, Row},
 };
 
@@ -150,7 +150,14 @@ impl Store {
         if entry.row.lifetime == Lifetime::Cluster {
             self.clock.observe(cluster_time, entry.at);
         }
-        let age = Clock::tombstone_age(cluster_time, entry, age);
+        // Keep a tombstone even if it is older than this node's `tombstone_life`, because this node may have to pass it
+        // on to a member that is away.
+        let is_overdue = age >= env.config.tombstone_life && may_be_held(entry);
+        let age = if is_overdue {
+            Duration::ZERO
+        } else {
+            Clock::tombstone_age(cluster_time, entry, age)
+        };
         // Quarantine a write only if its timestamp is impossibly far ahead. If the writer's clock is merely wrong, the
         // write is already in effect on the writer's node, and deferring it would hide it on this node.
         let applied = if Clock::is_ahead(cluster_time + STAMP_HORIZON, entry.at) {
@@ -216,11 +223,17 @@ impl Store {
         }
     }
 
-    /// Purges tombstones that are due.
-    pub(crate) fn purge_tombstones(&mut self, env: &mut Env, now: Now, name: &Arc<Name>) {
+    /// Purges tombstones that are due, unless a member may still need them.
+    pub(crate) fn purge_tombstones(
+        &mut self,
+        env: &mut Env,
+        members: &Membership,
+        now: Now,
+        name: &Arc<Name>,
+    ) {
         let cluster_time = env.cluster_time(now);
         let Some(network) = self.networks.get_mut(name) else { return };
-        for entry in network.replica.purge_at(now.mono, cluster_time) {
+        for entry in network.replica.purge_at(now.mono, cluster_time, members.undelivered_since()) {
             if entry.row.lifetime == Lifetime::Cluster {
                 env.disk.remove_row(name, &entry.row);
                 self.release_manifest(env, name, &entry);
@@ -228,6 +241,15 @@ impl Store {
             }
         }
         self.schedule_purge(env, name);
+    }
+
+    /// See [`Node::missed_deletions`](crate::node::Node::missed_deletions).
+    pub(crate) fn missed_deletions(&self, members: &Membership) -> Vec<(Name, NodeId)> {
+        let Some((node, since)) = members.away_members().min_by_key(|(_, since)| *since) else {
+            return Vec::new();
+        };
+        let affected = self.iter().filter(|it| it.replica.has_dropped_tombstone_since(since));
+        affected.map(|network| (Name::clone(&network.name), node)).collect()
     }
 
     /// Sets the timer of the next purge.

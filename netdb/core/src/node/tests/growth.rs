@@ -31,7 +31,9 @@ fn tombstones_that_expire_offline_are_purged_without_resurrecting_rows() {
     net.run(LIFE * 2);
     assert_eq!(stored(&net, 0, "deleted"), 1);
     net.start(0);
-    net.until(LIFE * 2, |net| stored(net, 0, "deleted") == 0);
+    let lost = [net.id(1)].into();
+    net.call(0, |node, _| node.set_lost(lost));
+    net.until(Duration::from_secs(30), |net| stored(net, 0, "deleted") == 0);
     net.start(0);
     net.start(1);
     assert_eq!(net.values(1).len(), 1);

@@ -203,8 +203,12 @@ proptest! {
         steps in prop::collection::vec(step(), 1..40),
         version in prop::sample::select(&[FIRST_VERSION, LAST_VERSION][..]),
         upgrade in any::<prop::sample::Index>(),
+        // Only the limit purges the tombstone of a `Cluster` row while a node is away.
+        max_tombstones in prop::sample::select(&[1, usize::MAX][..]),
     ) {
-        let mut net = Net::founded_at(version, NODES, |config| config.tombstone_life = LIFE);
+        let mut net = Net::founded_at(version, NODES, |config| {
+            (config.tombstone_life, config.max_tombstones) = (LIFE, max_tombstones);
+        });
         let upgrade = upgrade.index(steps.len() * 2);
         net.attach_all();
         let mut history = History::default();

@@ -150,7 +150,7 @@ fn concurrent_syncs_fetch_from_only_one_peer() {
 
 #[test]
 fn a_node_that_attaches_late_keeps_tombstones_no_longer_than_the_other_nodes() {
-    let mut net = Net::with(3, |config| config.tombstone_life = secs(30));
+    let mut net = Net::with(3, |config| config.tombstone_life = secs(400));
     attach(&mut net, 0, "net");
     attach(&mut net, 1, "net");
     net.run(secs(1));
@@ -162,8 +162,8 @@ fn a_node_that_attaches_late_keeps_tombstones_no_longer_than_the_other_nodes() {
     for (node, lifetime, key) in (0..8).map(key) {
         delete(&mut net, node, lifetime, &key).unwrap();
     }
-    let over = net.now + secs(31);
-    net.run(secs(20));
+    let over = net.now + secs(401);
+    net.run(secs(200));
     attach(&mut net, 2, "net");
     net.until(secs(2), |net| net.node(2).is_synced(&name("net")));
     assert_eq!((0..3).map(|i| counts(&net, i)).collect::<Vec<_>>(), [(0, 8); 3]);

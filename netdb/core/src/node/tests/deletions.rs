@@ -1,0 +1,133 @@
+//! A deletion wins over an earlier write that the deleting node never saw, however long the writer is away.
+
+use alloc::format;
+
+use super::*;
+use crate::replica::{MAX_HELD, MAX_HOLD_TIME};
+
+const LIFE: Duration = Duration::from_secs(20);
+/// Longer than a member needs to count as up to date, plus one lifetime of a tombstone.
+const LONG: Duration = Duration::from_secs(180);
+
+/// A cluster in which all nodes have the row `k`, and are known to be up to date.
+fn cluster(count: usize, settings: impl FnOnce(&mut Config)) -> Net {
+    let mut net = Net::signed(count, |config| {
+        config.tombstone_life = LIFE;
+        settings(config);
+    });
+    net.attach_all();
+    net.write(0, Lifetime::Cluster, "k", Operation::Create, b"first").unwrap();
+    net.run(LONG);
+    net
+}
+
+/// Node 1 updates the row while it runs alone. Then node 0 deletes the row while it runs alone.
+fn update_and_delete_apart(net: &mut Net) {
+    for (host, operation) in [(1, Operation::Update), (0, Operation::Delete)] {
+        net.hosts.iter_mut().for_each(|host| host.node = None);
+        net.start(host);
+        net.run(Duration::from_secs(5));
+        net.write(host, Lifetime::Cluster, "k", operation, b"unseen").unwrap();
+        net.run(LONG);
+    }
+}
+
+fn tombstones(net: &Net, host: usize) -> usize {
+    net.node(host).store.get(&name("net")).unwrap().replica.tombstones()
+}
+
+fn missed(net: &Net) -> Vec<(Name, NodeId)> {
+    net.node(0).missed_deletions()
+}
+
+#[test]
+fn a_deletion_wins_over_an_unseen_write_of_a_member_that_was_away_for_long() {
+    let mut net = cluster(2, |_| {});
+    update_and_delete_apart(&mut net);
+    net.start(0);
+    net.run(LONG);
+    net.start(1);
+    net.run(LONG);
+    for host in 0..2 {
+        assert_eq!((net.values(host).len(), tombstones(&net, host)), (0, 0), "node {host}");
+    }
+    assert!(net.agree() && missed(&net).is_empty());
+}
+
+#[test]
+fn a_third_node_carries_a_deletion_between_members_that_never_meet() {
+    let mut net = cluster(3, |_| {});
+    update_and_delete_apart(&mut net);
+    net.start(2);
+    net.run(LONG);
+    net.hosts[0].node = None;
+    net.run(LONG);
+    assert_eq!(tombstones(&net, 2), 1);
+    net.start(1);
+    net.run(LONG);
+    assert!(net.values(1).is_empty() && net.values(2).is_empty());
+}
+
+#[test]
+fn a_node_with_a_shorter_tombstone_life_carries_a_deletion_too() {
+    let mut net = cluster(3, |config| config.tombstone_life = LONG * 10);
+    update_and_delete_apart(&mut net);
+    net.config.tombstone_life = LIFE;
+    net.start(2);
+    net.run(LONG);
+    assert_eq!(tombstones(&net, 2), 1);
+}
+
+#[test]
+fn a_tombstone_expires_once_each_member_has_been_back_even_if_they_never_meet() {
+    let mut net = cluster(3, |_| {});
+    (net.hosts[1].node, net.hosts[2].node) = (None, None);
+    net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
+    for host in [1, 2] {
+        net.run(LONG);
+        assert_eq!(tombstones(&net, 0), 1);
+        net.start(host);
+        net.run(LONG);
+        net.hosts[host].node = None;
+    }
+    assert_eq!(tombstones(&net, 0), 0);
+}
+
+#[test]
+fn no_tombstone_is_held_for_a_member_that_was_declared_dead() {
+    let mut net = cluster(2, |_| {});
+    update_and_delete_apart(&mut net);
+    let lost = [net.id(1)].into();
+    net.call(0, |node, _| node.set_lost(lost));
+    net.run(LIFE * 2);
+    assert!(tombstones(&net, 0) == 0 && missed(&net).is_empty());
+}
+
+#[test]
+fn the_time_limit_purges_a_held_tombstone_and_is_reported_until_the_member_returns() {
+    let mut net = cluster(2, |_| {});
+    update_and_delete_apart(&mut net);
+    assert!(missed(&net).is_empty());
+    for host in &mut net.hosts {
+        host.skew = MAX_HOLD_TIME.as_micros().try_into().unwrap();
+    }
+    net.run(LIFE * 2);
+    assert_eq!((tombstones(&net, 0), missed(&net)), (0, [(name("net"), net.id(1))].into()));
+    net.start(1);
+    net.run(LONG);
+    assert!(net.agree() && missed(&net).is_empty());
+}
+
+#[test]
+fn the_count_limits_purge_tombstones_without_refusing_a_write_and_are_reported() {
+    for (limit, kept) in [(3, 3), (usize::MAX, MAX_HELD)] {
+        let mut net = cluster(2, |config| config.max_tombstones = limit);
+        net.hosts[1].node = None;
+        for key in (0..=kept).map(|n| format!("row-{n}")) {
+            net.write(0, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
+            net.write(0, Lifetime::Cluster, &key, Operation::Delete, b"").unwrap();
+        }
+        net.run(LIFE * 3);
+        assert_eq!((tombstones(&net, 0), missed(&net)), (kept, [(name("net"), net.id(1))].into()));
+    }
+}
