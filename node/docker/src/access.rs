@@ -132,7 +132,7 @@ impl Policies {
     ) -> Result<()> {
         if policy.has_rules() {
             let misplaced = self.misplaced_labels(env, id, labels).await;
-            env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced))?;
+            env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced.clone()))?;
         }
         Ok(())
     }

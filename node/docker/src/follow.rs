@@ -70,7 +70,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
         let projects = env.node.projects().await?;
         registry.record_duplicates(&cluster);
         let own = &env.local_node().await?.id;
-        let stored = env.state.change(|all| {
+        let saved = env.state.change(|all| {
             // Docker creates the network `none` once, with a random ID, so that ID identifies the Docker installation.
             if let Some(none) = engine.iter().find(|it| it.spec.name == "none") {
                 all.set_owner(&none.id, own, |id| engine.iter().any(|it| it.id == id));
@@ -87,8 +87,8 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
                 }
             }
             all.removed.retain(|id| cluster.iter().any(|network| network.id == *id));
-            all.clone()
-        })?;
+        });
+        let stored = env.state.snapshot();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let steps = steps(&Snapshot {
             cluster: &cluster,
@@ -101,7 +101,8 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             now_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
         });
         let mut has_changed = false;
-        failed.clear();
+        // The steps don't depend on that save, so a full disk is reported but doesn't stop them.
+        failed = saved.err().iter().map(ToString::to_string).collect();
         for step in steps {
             let name = step.network_name(&engine).to_owned();
             match apply_step(env, registry, step).await {

@@ -167,7 +167,7 @@ mod tests {
         known.definition.subnets =
             vec!["10.0.0.0/24".into(), "10.0.1.0/24".into(), "fd00::/64".into()];
         known.definition.ip_ranges = vec!["10.0.0.128/25".into()];
-        env.state.change(|all| all.networks.insert("d2".into(), known)).unwrap();
+        env.state.change(|all| all.networks.insert("d2".into(), known.clone())).unwrap();
         for (pool, address, is_released) in [
             ("10.0.0.0/24", "10.0.0.2", true),
             ("10.0.0.0/24", "10.0.0.130", false),

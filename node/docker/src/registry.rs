@@ -88,7 +88,7 @@ impl Registry {
         };
         drop(register_lock);
         let known = StoredNetwork { definition, held, chosen, ..StoredNetwork::default() };
-        env.state.change(|all| all.networks.insert(id.clone(), known))?;
+        env.state.change(|all| all.networks.insert(id.clone(), known.clone()))?;
         if is_known && let Err(error) = self.register(env, &id).await {
             env.state.change(|all| all.networks.remove(&id))?;
             return Err(error);
@@ -102,7 +102,9 @@ impl Registry {
     pub(crate) async fn register(&self, env: &Env, id: &str) -> Result<String> {
         let _registering = self.register_lock.lock().await;
         let mut known = match env.state.network(id) {
-            Some(StoredNetwork { network: Some(network), .. }) => return Ok(network),
+            Some(StoredNetwork { network: Some(network), .. }) => {
+                return env.state.ensure_saved(id).map(|()| network);
+            }
             Some(known) => known,
             None => StoredNetwork {
                 definition: admission::recover(env, id).await?,
@@ -144,7 +146,7 @@ impl Registry {
         (known.network, known.held) = (Some(network.id.clone()), None);
         env.state.change(|all| {
             all.removed.remove(&network.id);
-            all.networks.insert(id.to_owned(), known)
+            all.networks.insert(id.to_owned(), known.clone())
         })?;
         Ok(network.id)
     }

@@ -119,6 +119,8 @@ impl StoredNetwork {
 pub(crate) struct State {
     file: StateFile,
     stored: Mutex<StoredState>,
+    /// The content of the file, which is behind `stored` after a failed save. Locked only while `stored` is locked.
+    saved: Mutex<StoredState>,
 }
 
 impl State {
@@ -130,7 +132,8 @@ impl State {
     /// it.
     pub(crate) fn load(path: &Path) -> Self {
         let file = StateFile::unversioned(path);
-        Self { stored: Mutex::new(file.load_or_default()), file }
+        let saved: StoredState = file.load_or_default();
+        Self { file, stored: Mutex::new(saved.clone()), saved: Mutex::new(saved) }
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
@@ -165,16 +168,37 @@ impl State {
         self.change(|all| all.networks.get_mut(id).is_some_and(replace))
     }
 
-    /// Modifies the state. Any change is durable when this returns successfully.
-    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut StoredState) -> T) -> Result<T> {
-        let mut stored = lock(&self.stored);
-        let before = stored.clone();
+    /// Ensures that the file links the Docker network `id` to the same cluster network as the state in memory does.
+    pub(crate) fn ensure_saved(&self, id: &str) -> Result<()> {
+        let (stored, mut saved) = (lock(&self.stored), lock(&self.saved));
+        let link = |all: &StoredState| all.networks.get(id).and_then(|known| known.network.clone());
+        if link(&stored) != link(&saved) {
+            self.file.save(&*stored)?;
+            saved.clone_from(&stored);
+        }
+        Ok(())
+    }
+
+    /// Modifies the state. The change is durable when this returns successfully.
+    ///
+    /// If the save fails, the change stays in memory, and every later call tries to save it. Such a call still succeeds
+    /// if the file already reflects its own change, so that a full disk doesn't stop unrelated containers. To find that
+    /// out, `change` is called a second time.
+    pub(crate) fn change<T>(&self, change: impl Fn(&mut StoredState) -> T) -> Result<T> {
+        let (mut stored, mut saved) = (lock(&self.stored), lock(&self.saved));
         let changed = change(&mut stored);
-        if *stored != before {
-            // If the write fails, roll back the in-memory list of containers with policy labels, so that a retry sees a
-            // change and writes again. Otherwise a container could start without being recorded on disk, and its
-            // traffic would not be blocked when it restarts after a reboot.
-            self.file.save(&*stored).inspect_err(|_| stored.restricted = before.restricted)?;
+        if *stored == *saved {
+            return Ok(changed);
+        }
+        match self.file.save(&*stored) {
+            Ok(()) => saved.clone_from(&stored),
+            Err(error) => {
+                let mut needed = saved.clone();
+                change(&mut needed);
+                if needed != *saved {
+                    return Err(error.into());
+                }
+            }
         }
         Ok(changed)
     }
@@ -197,6 +221,28 @@ mod tests {
         let reported = netnode_runtime::fallbacks::of_host();
         assert!(reported.iter().any(|(_, what)| what.contains("docker.json.damaged")));
         assert_eq!(fs::read(folder.path().join("docker.json.damaged")).unwrap(), b"{");
+    }
+
+    #[test]
+    fn a_change_that_was_not_saved_fails_again_until_it_is_on_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        let (state_dir, moved) = (folder.path().join("state"), folder.path().join("moved"));
+        fs::create_dir(&state_dir).unwrap();
+        let state = State::load(&state_dir.join("docker.json"));
+        let known = StoredNetwork { network: Some("n1".into()), ..StoredNetwork::default() };
+        let link = || state.change(|all| all.networks.insert("d1".into(), known.clone()));
+        // A file in place of the directory makes every write fail, even for root.
+        fs::rename(&state_dir, &moved).unwrap();
+        fs::write(&state_dir, "").unwrap();
+        assert!(link().is_err() && link().is_err() && state.ensure_saved("d1").is_err());
+        assert!(
+            state.set_followed("unrelated", false).is_ok()
+                && state.ensure_saved("unrelated").is_ok()
+        );
+        fs::remove_file(&state_dir).unwrap();
+        fs::rename(&moved, &state_dir).unwrap();
+        link().unwrap();
+        assert_eq!(State::load(&state_dir.join("docker.json")).snapshot(), state.snapshot());
     }
 
     #[test]
