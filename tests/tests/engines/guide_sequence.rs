@@ -22,9 +22,6 @@ const LOAD: &str = "rm -f stop; while [ ! -e stop ]; do
 curl -sk -m 10 -o /dev/null -w '%{http_code}\\n' --resolve shop.internal:443:127.0.0.1 https://shop.internal/ || :; done";
 /// The initial configuration file, which shortens a key rotation.
 const SETTINGS: &str = "key_retire_after = \"1s\"\n";
-/// Keeps a restore from overwriting the files through which netnode passes its sockets to its next process. The backup
-/// guide's hosts don't need them, because systemd holds the sockets.
-const SKIP_HANDOVER: &str = "export TAR_OPTIONS='--exclude=*socket* --exclude=lock'";
 /// The sites of the Traefik guide, each with its page.
 const SITES: [(&str, &str); 4] =
     [("shop", "shop 3"), ("logs-a", "logs of a"), ("logs-b", "logs of b"), ("home", "home")];
@@ -199,16 +196,13 @@ async fn maintain(engines: &mut Engines) {
     let mount =
         format!("mkdir -p var/backups var/lib/netnode && mount --bind {state} var/lib/netnode");
     engines.machines[0].shell(&mount).await.unwrap();
-    let pages = page("guides/rotate-keys") + &page("guides/back-up");
+    let pages = (page("guides/rotate-keys") + &page("guides/back-up")).replace("\\\n", "");
     for command in pages.lines().filter_map(|line| line.strip_prefix("a# ")) {
         match command {
             "systemctl stop netnode" => engines.cluster.nodes[0].terminate().await.unwrap(),
             "systemctl start netnode" => drop(engines.cluster.nodes[0].start().await.unwrap()),
             _ if command.starts_with("netdbctl ") => drop(netdbctl(engines, command).await),
-            _ => {
-                let command = format!("{SKIP_HANDOVER}; {}", command.replace(" /", " $PWD/"));
-                engines.machines[0].shell(&command).await.unwrap();
-            }
+            _ => drop(engines.machines[0].shell(&command.replace(" /", " $PWD/")).await.unwrap()),
         }
     }
 }
