@@ -73,6 +73,8 @@ use observe::metrics;
 use runtime::{config_file::ConfigFile, dns_sockets, systemd, tasks};
 use settings::Sources;
 
+use crate::runtime::state_dir::StateEntry;
+
 /// The names under which earlier releases exported these modules.
 pub use {dataplane as drivers, netnode_kernel as kernel};
 
@@ -282,7 +284,7 @@ fn docker_plugin(settings: &settings::Settings) -> Option<netnode_docker::Config
         plugin: settings.docker_plugin.clone()?,
         engine: settings.docker_engine.clone(),
         node: settings.socket.clone(),
-        state: settings.state_dir.join("docker.json"),
+        state: settings.state_dir.join(StateEntry::Docker),
         cleanup_period: settings.timings().docker_cleanup_period,
         notes: netnode_docker::Notes::default(),
         inventory: netnode_docker::Inventory::default(),

@@ -100,7 +100,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use netnode_runtime::timers::until_ok;
+use netnode_runtime::{state_dir::StateEntry, timers::until_ok};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -132,8 +132,6 @@ pub use usage::{USAGE, Usages, listed_as};
 
 /// The delay between attempts to bind the plugin socket.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Stored in the same directory as the state file.
-const INVENTORY_FILE: &str = "docker-containers.json";
 /// The driver name to use if the socket path has no file name.
 const DEFAULT_DRIVER: &str = "netnode";
 
@@ -179,7 +177,7 @@ pub async fn run(config: Config) -> Infallible {
     config.notes.clear();
     let socket = bind_with_retry(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));
-    let descriptions = config.state.with_file_name(INVENTORY_FILE);
+    let descriptions = config.state.with_file_name(StateEntry::DockerContainers.name());
     config.inventory.load(&descriptions);
     // Cancel in-flight requests when `run` ends. Otherwise they could overwrite the state file after the plugin has
     // restarted.

@@ -15,7 +15,7 @@ use netnode_api::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{fallbacks::Fallback, lock};
+use crate::{fallbacks::Fallback, lock, state_dir::StateEntry};
 
 const VERSION: u32 = 1;
 
@@ -68,9 +68,9 @@ struct Version {
 }
 
 impl StateFile {
-    /// Refers to the file `name`, which need not exist yet.
-    pub fn new(state_dir: &Path, name: &str, recovery: Recovery) -> Self {
-        Self { path: state_dir.join(name), recovery, version: Some(VERSION) }
+    /// Refers to a file, which need not exist yet.
+    pub fn new(state_dir: &Path, entry: StateEntry, recovery: Recovery) -> Self {
+        Self { path: state_dir.join(entry), recovery, version: Some(VERSION) }
     }
 
     /// Refers to a file that can be rebuilt, and whose released format has no `version` field.
@@ -187,13 +187,14 @@ mod tests {
     #[test]
     fn saved_state_is_loaded_and_unknown_versions_are_refused() {
         let folder = tempfile::tempdir().unwrap();
-        let file = StateFile::new(folder.path(), "names.json", Recovery::Manual("give up"));
+        let file =
+            StateFile::new(folder.path(), StateEntry::LocalNetworks, Recovery::Manual("give up"));
         assert_eq!(file.load::<Content>().unwrap(), Content::default());
         let content = Content { names: vec!["web".into()] };
         file.save(&content).unwrap();
         assert_eq!(file.load::<Content>().unwrap(), content);
         for (text, message) in
-            [("{", "names.json"), ("{\"version\": 2}", "version 2 is not supported")]
+            [("{", "networks.json"), ("{\"version\": 2}", "version 2 is not supported")]
         {
             fs::write(&file.path, text).unwrap();
             assert!(file.load::<Content>().unwrap_err().to_string().contains(message));

@@ -14,7 +14,7 @@ use std::{
 use netdb::{DEFAULT_PORT, NetDb, TOKEN_PREFIX};
 use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::is_inside;
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -33,8 +33,6 @@ const LOAD: Fallback = Fallback::note(
     "netnode uses only the last known addresses of the other hosts",
 );
 
-/// The name of the contacts file in the state directory.
-pub(crate) const FILE: &str = "contacts.json";
 /// Maximum number of stored contacts. The most recent contacts are kept.
 const MAX_CONTACTS: usize = 8;
 /// Maximum length of a contact in bytes, enough for a DNS name and a port.
@@ -97,14 +95,14 @@ impl Contacts {
 
 /// Reads the stored contacts. If the file is unreadable, reports the error and returns no contacts.
 pub(crate) fn load(state_dir: &Path) -> Vec<String> {
-    let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
+    let file = StateFile::new(state_dir, StateEntry::Contacts, Recovery::Rebuild);
     let ContactsFile { peers } = LOAD.check(file.load()).unwrap_or_default();
     peers
 }
 
 /// Replaces the stored contacts.
 pub(crate) fn store(state_dir: &Path, peers: Vec<String>) -> io::Result<()> {
-    StateFile::new(state_dir, FILE, Recovery::Rebuild)
+    StateFile::new(state_dir, StateEntry::Contacts, Recovery::Rebuild)
         .save(&ContactsFile { peers: limit_contacts(peers) })
         .map_err(io::Error::other)
 }

@@ -5,8 +5,6 @@
 
 use std::{env, fs};
 
-/// The file in the state directory that contains the fault's description.
-pub(crate) const FILE: &str = "membership-fault";
 /// The environment variable in which the pod passes the file's path to its daemon.
 pub(crate) const VARIABLE: &str = "POD_MEMBERSHIP_FAULT_FILE";
 

@@ -4,11 +4,7 @@ use std::{fs, io, path::Path};
 
 use netnode_kernel::outside_peers;
 
-use crate::runtime::state_file::remove_file;
-
-/// An empty file in the state directory, which marks the host as using IPv6. This is stored because at boot the host's
-/// addresses may not exist yet.
-pub(crate) const FILE: &str = "ipv6";
+use crate::runtime::{state_dir::StateEntry, state_file::remove_file};
 
 /// Whether this host can reach other machines only over IPv6.
 pub(crate) fn is_only_option() -> bool {
@@ -18,12 +14,12 @@ pub(crate) fn is_only_option() -> bool {
 
 pub(crate) fn record(state_dir: &Path, is_used: bool) -> io::Result<()> {
     if is_used {
-        fs::File::create(state_dir.join(FILE))?.sync_all()
+        fs::File::create(state_dir.join(StateEntry::Ipv6))?.sync_all()
     } else {
-        remove_file(&state_dir.join(FILE))
+        remove_file(&state_dir.join(StateEntry::Ipv6))
     }
 }
 
 pub(crate) fn is_used(state_dir: &Path) -> bool {
-    state_dir.join(FILE).exists()
+    state_dir.join(StateEntry::Ipv6).exists()
 }

@@ -20,14 +20,13 @@ use tokio::time::timeout;
 
 use crate::{
     Failure,
-    cluster::contacts,
     control::ControlSocket,
-    daemon::disk_reserve,
-    dataplane::{planning, reconcile::reconcile, reconciler::RETRY},
-    devices,
+    dataplane::{reconcile::reconcile, reconciler::RETRY},
     endpoints::Endpoints,
-    observe::journal,
-    runtime::state_file::remove_file,
+    runtime::{
+        state_dir::{Owner, StateEntry},
+        state_file::remove_file,
+    },
     settings::Settings,
     wireguard,
 };
@@ -39,22 +38,6 @@ const RECONCILER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
-/// The cluster-specific files in the state directory, which are deleted when the host leaves.
-const CLUSTER_FILES: [&str; 13] = [
-    crate::discovery::FILE,
-    planning::store::FILE,
-    journal::FILE,
-    "founder",
-    "replaces",
-    wireguard::FILE,
-    wireguard::INITIAL_FILE,
-    contacts::FILE,
-    crate::cluster::former::FILE,
-    crate::cluster::ipv6::FILE,
-    crate::networks::removed::FILE,
-    devices::FILE,
-    disk_reserve::FILE,
-];
 
 /// Detaches all endpoints while the other nodes can still be notified to stop sending to them.
 pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
@@ -84,7 +67,8 @@ pub(super) async fn sweep(
     let ended = async { while shown.changed().await.is_ok() {} };
     let _ = timeout(RECONCILER_EXIT_TIMEOUT, ended).await;
     let swept = clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes).await;
-    CLUSTER_FILES.iter().try_for_each(|file| remove_state_file(state_dir, file)).and(swept)
+    let mut of_cluster = StateEntry::ALL.iter().filter(|entry| entry.owner() == Owner::Cluster);
+    of_cluster.try_for_each(|entry| remove_state_file(state_dir, *entry)).and(swept)
 }
 
 /// Removes the kernel state of a host that remains a member. netnode must not be running.
@@ -98,7 +82,7 @@ pub(crate) async fn clean_up(settings: &Settings) -> Result<(), Failure> {
     let (held, sandboxes) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
     let swept = clean_stopped_host(state_dir, held, sandboxes).await;
     // After a failure, the next attempt needs the stored endpoints to find the containers.
-    let swept = swept.and_then(|()| remove_state_file(state_dir, planning::store::FILE));
+    let swept = swept.and_then(|()| remove_state_file(state_dir, StateEntry::Endpoints));
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
 }
 
@@ -107,7 +91,7 @@ async fn clean_stopped_host(
     held: Sandboxes,
     sandboxes: BTreeSet<String>,
 ) -> Result<(), String> {
-    let folder = state_dir.join(planning::NAMESPACES_DIR);
+    let folder = state_dir.join(StateEntry::Namespaces);
     let sweep = move || {
         // Remove the WireGuard interfaces first, because they must not outlive the rules that protect them.
         let gateways = DeviceGateways::new(&folder, held.clone());
@@ -119,8 +103,12 @@ async fn clean_stopped_host(
     spawn_blocking(sweep).await.map_err(|error| error.to_string())?
 }
 
-fn remove_state_file(state_dir: &Path, file: &str) -> Result<(), String> {
-    remove_file(&state_dir.join(file)).map_err(|error| format!("failed to remove {file}: {error}"))
+fn remove_state_file(state_dir: &Path, file: StateEntry) -> Result<(), String> {
+    // A kill during a save leaves the temporary file behind, which may contain keys too.
+    let path = state_dir.join(file);
+    remove_file(&path.with_added_extension("new"))
+        .and(remove_file(&path))
+        .map_err(|error| format!("failed to remove {file}: {error}"))
 }
 
 fn remove_kernel_state(

@@ -11,13 +11,11 @@ use std::{
 };
 
 use netdb::{Config, NetDb, OpenError, StorageError};
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::runtime::{state_file::remove_file, tasks};
 
-/// The placeholder file in the state directory. Only its size matters.
-pub(crate) const FILE: &str = "reserve";
 /// The file's size and allocation step, in bytes. Startup writes on the order of ten kilobytes.
 const RESERVE_BYTES: u64 = 2 << 20;
 const STEP_BYTES: u64 = 64 << 10;
@@ -27,7 +25,7 @@ const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 /// Opens the node, first freeing the reserved space if the disk is full. Then reserves space for the next
 /// start.
 pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
-    let path = config.state_dir.join(FILE);
+    let path = config.state_dir.join(StateEntry::Reserve);
     let db = retry_with_reserve(&path, || NetDb::open(config.clone())).await?;
     // Reserve immediately, before another process fills the space that was just freed.
     if !reserve(path.clone()).await {
@@ -80,7 +78,7 @@ mod tests {
     #[tokio::test]
     async fn disk_reserve_file_is_recreated_if_startup_still_fails_after_deleting_it() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
+        let path = dir.path().join(StateEntry::Reserve);
         reserve(path.clone()).await;
         let mut was_reserved = Vec::new();
         let start = || {

@@ -32,6 +32,7 @@ use crate::{
     ipam::replace,
     networks::PoolSettings,
     runtime::{
+        state_dir::StateEntry,
         state_file::{Recovery, StateFile, remove_file},
         systemd::{self, UNIT},
     },
@@ -162,7 +163,7 @@ pub(crate) async fn create_cluster(
     let prepare = move || {
         replace::clear(&dir)?;
         ipv6::record(&dir, uses_v6)?;
-        remove_file(&dir.join(contacts::FILE))?;
+        remove_file(&dir.join(StateEntry::Contacts))?;
         StoredState::prepare(wireguard.then(StoredState::for_first_host).as_ref(), &dir)?;
         mark_founder(&dir, founding)
     };
@@ -216,9 +217,6 @@ async fn start_service(resolved: &Resolved) -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// The marker file that exists only on the node that created the cluster. That node initially owns all address ranges.
-const FOUNDER_FILE: &str = "founder";
-
 /// The cluster-wide settings that were passed to `netnode init`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -230,7 +228,7 @@ struct Founder {
 fn mark_founder(state_dir: &Path, PoolSettings { v4, v6 }: PoolSettings) -> io::Result<()> {
     let text = |pool: Pool| pool.to_setting();
     let founder = Founder { subnet_pool: v4.map(text), subnet_pool_v6: v6.map(text) };
-    let mut file = fs::File::create(state_dir.join(FOUNDER_FILE))?;
+    let mut file = fs::File::create(state_dir.join(StateEntry::Founder))?;
     file.write_all(&serde_json::to_vec(&founder)?)?;
     file.sync_all()?;
     fs::File::open(state_dir)?.sync_all()
@@ -239,7 +237,7 @@ fn mark_founder(state_dir: &Path, PoolSettings { v4, v6 }: PoolSettings) -> io::
 /// Records which node the new member replaces, if any. Also removes the marker file of a previous cluster
 /// that this host created.
 fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> {
-    remove_file(&state_dir.join(FOUNDER_FILE))?;
+    remove_file(&state_dir.join(StateEntry::Founder))?;
     match replaces {
         // Store the ID, because the new node may have the same name as the old node.
         Some(old) => replace::record(state_dir, &old.to_string()),
@@ -253,7 +251,7 @@ fn prepare_member(state_dir: &Path, replaces: Option<NodeId>) -> io::Result<()> 
 pub(crate) fn load_founder_pools(
     settings: &settings::Settings,
 ) -> Result<Option<PoolSettings>, Failure> {
-    let (state_dir, path) = (&settings.state_dir, settings.state_dir.join(FOUNDER_FILE));
+    let (state_dir, path) = (&settings.state_dir, settings.state_dir.join(StateEntry::Founder));
     let unusable = |error| Failure::new(format!("failed to load {}: {error}", path.display()));
     let bytes = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -267,7 +265,7 @@ pub(crate) fn load_founder_pools(
         Ok(PoolSettings { v4: pool(founder.subnet_pool)?, v6: pool(founder.subnet_pool_v6)? })
     };
     let pools = parse().or_else(|damage| {
-        StateFile::new(state_dir, FOUNDER_FILE, Recovery::Rebuild)
+        StateFile::new(state_dir, StateEntry::Founder, Recovery::Rebuild)
             .recover(&damage)
             .map_err(Failure::new)?;
         mark_founder(state_dir, settings.into()).map(|()| settings.into()).map_err(unusable)

@@ -13,13 +13,15 @@ use netnode_kernel::{DeviceGateways, Sandboxes, SeenWireGuard, TunnelSetup};
 use netnode_plan::{records::NetworkId, wireguard};
 
 use super::{
-    DeviceError, FILE,
+    DeviceError,
     file::Stored,
     registry::{NewDevice, Registry, Removal, Tunnel},
 };
 use crate::{
-    dataplane::planning::NAMESPACES_DIR,
-    runtime::state_file::{Recovery, StateFile, StateFileError},
+    runtime::{
+        state_dir::StateEntry,
+        state_file::{Recovery, StateFile, StateFileError},
+    },
     wireguard::is_udp_port_free,
 };
 
@@ -29,7 +31,7 @@ const RECOVERY: Recovery = Recovery::Manual(
 
 /// Fails if the devices file would keep the daemon from starting.
 pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
-    StateFile::new(state_dir, FILE, RECOVERY).check::<Stored>()
+    StateFile::new(state_dir, StateEntry::Devices, RECOVERY).check::<Stored>()
 }
 
 pub(super) struct Gateways {
@@ -50,9 +52,9 @@ pub(crate) struct Running {
 
 impl Gateways {
     pub(super) fn load(state_dir: &Path, sandboxes: Sandboxes) -> Result<Self, DeviceError> {
-        let file = StateFile::new(state_dir, FILE, RECOVERY);
+        let file = StateFile::new(state_dir, StateEntry::Devices, RECOVERY);
         let registry = file.load::<Stored>().map_err(DeviceError::Load)?.into();
-        let kernel = DeviceGateways::new(&state_dir.join(NAMESPACES_DIR), sandboxes)?;
+        let kernel = DeviceGateways::new(&state_dir.join(StateEntry::Namespaces), sandboxes)?;
         Ok(Self { registry, file, is_unsaved: false, kernel })
     }
 

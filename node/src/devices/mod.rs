@@ -43,9 +43,6 @@ use crate::{
     settings::Settings,
 };
 
-/// The state file, which includes the private keys of the tunnels.
-pub(crate) const FILE: &str = "devices.json";
-
 const PUBLISH: Fallback = Fallback::retried(
     Cause::WireGuard,
     "send this host's devices and their removals to the other hosts",

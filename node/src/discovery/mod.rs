@@ -33,7 +33,7 @@ use tokio::sync::watch;
 
 use crate::{cluster::StartError, endpoints::Endpoints, networks::Networks, runtime::tasks};
 pub(crate) use client::Client;
-pub(crate) use publisher::{FILE, Publisher};
+pub(crate) use publisher::Publisher;
 pub(crate) use rows::{MAX_ROW_BYTES, TABLE};
 pub(crate) use socket::{ApiSocket, path_beside};
 use viewer::Viewer;

@@ -32,11 +32,9 @@ use crate::{
         tables::{cluster_table, delete_if_present},
     },
     endpoints::Endpoints,
-    runtime::{fallbacks::Fallback, state_file::remove_file, tasks},
+    runtime::{fallbacks::Fallback, state_dir::StateEntry, state_file::remove_file, tasks},
 };
 
-/// The copy of this host's rows in the state directory. It is only a cache, and is ignored if damaged.
-pub(crate) const FILE: &str = "docker-shared.json";
 /// The interval at which failed writes are retried. The same check stops sharing containers with clients of the Docker
 /// socket whose hosts have left the cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -70,8 +68,10 @@ impl Publisher {
     /// Republishes the container rows that were saved before the restart. Call this before restoring the endpoints,
     /// because that step drops every row that has not been rewritten since the restart.
     pub(crate) async fn restore(db: &NetDb, state_dir: &Path) -> Result<Self, StartError> {
-        let (readers, file) =
-            (cluster_table(db, network_lists::READERS).await?, state_dir.join(FILE));
+        let (readers, file) = (
+            cluster_table(db, network_lists::READERS).await?,
+            state_dir.join(StateEntry::DockerShared),
+        );
         let saved = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         let saved: Rows = saved.unwrap_or_default();
         let publisher = Self {

@@ -17,13 +17,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::runtime::{handover, state_file::remove_file, systemd};
+use crate::runtime::{
+    state_dir::StateEntry,
+    {handover, state_file::remove_file, systemd},
+};
 
 /// The socket's file descriptor name in the systemd socket unit. If netnode opens the socket itself, it appends the
 /// inode number of the socket file to this name.
 const FD_NAME: &str = "docker-api";
-/// The file in the state directory through which the next process finds the socket.
-const HANDOVER_FILE: &str = "docker-socket";
 /// Only root can reach the socket through its directory. A container that mounts the socket may run as any user.
 const DIRECTORY_MODE: u32 = 0o700;
 const SOCKET_MODE: u32 = 0o666;
@@ -48,7 +49,7 @@ pub(crate) fn path_beside(control_socket: &Path) -> PathBuf {
 impl ApiSocket {
     /// Takes over the socket whose file is at `path`, or opens a new socket.
     pub(super) fn open(path: &Path, state_dir: &Path) -> io::Result<Self> {
-        let handover_file = state_dir.join(HANDOVER_FILE);
+        let handover_file = state_dir.join(StateEntry::DockerHandover);
         let mut inherited = systemd::take_fds(|name| name.starts_with(FD_NAME));
         // If the previous process's socket can't be taken over, carry on without it. `doctor` then reports the
         // containers that still mount the old socket file.

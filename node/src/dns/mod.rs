@@ -37,7 +37,7 @@ use netnode_dns::{Forwarder, Stats, resolv_conf};
 use netnode_docker::Inventory;
 use netnode_kernel::Sandboxes;
 use netnode_plan::records::NetworkId;
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::timeout,
@@ -87,7 +87,7 @@ impl From<&settings::Settings> for Settings {
             domain: settings.dns_domain.0.clone(),
             ttl_s: u32::try_from(settings.dns_ttl.as_secs()).unwrap_or(u32::MAX),
             upstreams: settings.dns_resolvers.0.clone(),
-            handover_file: settings.state_dir.join("sockets"),
+            handover_file: settings.state_dir.join(StateEntry::DnsHandover),
         }
     }
 }

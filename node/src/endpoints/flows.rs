@@ -17,12 +17,12 @@ use netnode_plan::{
     records::{Direction, EndpointId, NetworkId},
     tables::Rows,
 };
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::{
-    dataplane::planning::{NAMESPACES_DIR, PlanningClient},
+    dataplane::planning::PlanningClient,
     networks::Networks,
     runtime::{fallbacks::Fallback, tasks},
 };
@@ -118,7 +118,8 @@ impl Flows {
     fn read_denied(&self) -> Option<BTreeMap<EndpointId, Denied>> {
         let (locals, catalog) = (self.planning.locals(), self.networks.catalog());
         let kernel =
-            FlowCounters::new(&self.state_dir.join(NAMESPACES_DIR), self.sandboxes.clone()).ok()?;
+            FlowCounters::new(&self.state_dir.join(StateEntry::Namespaces), self.sandboxes.clone())
+                .ok()?;
         let mut namespaces = BTreeMap::new();
         let mut count = |netns, chain: String| {
             let chains = namespaces.entry(netns).or_insert_with_key(|it| match kernel.denied(it) {
@@ -258,7 +259,7 @@ fn read_counters(
     counters: &mut Counters,
 ) -> io::Result<BTreeMap<NetworkId, Counts>> {
     let sockets =
-        FlowCounters::new(&flows.state_dir.join(NAMESPACES_DIR), flows.sandboxes.clone())?;
+        FlowCounters::new(&flows.state_dir.join(StateEntry::Namespaces), flows.sandboxes.clone())?;
     counters.retain(|network, (counter, _)| {
         networks.contains(network) && sockets.is_of(counter, *network)
     });

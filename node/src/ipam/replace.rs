@@ -14,7 +14,10 @@ use netnode_plan::numbers::ring::{Heir, TakeoverError};
 use tokio::time::sleep;
 
 use super::{Ipam, ReclaimError};
-use crate::runtime::{fallbacks::Fallback, state_file::remove_file, tasks};
+use crate::runtime::{
+    state_dir::StateEntry,
+    {fallbacks::Fallback, state_file::remove_file, tasks},
+};
 
 const TAKE_OVER: Fallback = Fallback::note(
     Cause::Down,
@@ -22,8 +25,6 @@ const TAKE_OVER: Fallback = Fallback::note(
     "netnode keeps trying",
 );
 
-/// The file in the state directory that names the old node until the takeover is complete.
-const FILE: &str = "replaces";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The takeover counts as complete only after this many consecutive polls find no address ranges left on the old node.
 /// One poll is not enough, because networks and their ranges are replicated gradually after startup.
@@ -31,7 +32,7 @@ const REQUIRED_IDLE_POLLS: u32 = 5;
 
 /// Records which node this node replaces.
 pub(crate) fn record(state_dir: &Path, old: &str) -> io::Result<()> {
-    let mut file = fs::File::create(state_dir.join(FILE))?;
+    let mut file = fs::File::create(state_dir.join(StateEntry::Replaces))?;
     file.write_all(old.as_bytes())?;
     file.sync_all()?;
     fs::File::open(state_dir)?.sync_all()
@@ -40,13 +41,13 @@ pub(crate) fn record(state_dir: &Path, old: &str) -> io::Result<()> {
 /// Deletes the file that names the node to replace, in case it is left over from another cluster or an interrupted
 /// join.
 pub(crate) fn clear(state_dir: &Path) -> io::Result<()> {
-    remove_file(&state_dir.join(FILE))?;
+    remove_file(&state_dir.join(StateEntry::Replaces))?;
     fs::File::open(state_dir)?.sync_all()
 }
 
 /// Resumes the recorded takeover, if any, in the background.
 pub(crate) fn resume(db: &NetDb, ipam: &Ipam, state_dir: &Path) {
-    let path = state_dir.join(FILE);
+    let path = state_dir.join(StateEntry::Replaces);
     if let Ok(old) = fs::read_to_string(&path) {
         let task = Replacement { db: db.clone(), ipam: ipam.clone(), path, node: None };
         tasks::restartable("the takeover of address ranges", (task, old), |(it, old)| {

@@ -20,7 +20,9 @@ use super::{
     options::Options,
     schedule::Schedule,
 };
-use crate::{Failure, cluster::former, daemon::setup, ipam::replace, settings::Resolved};
+use crate::{
+    Failure, daemon::setup, ipam::replace, runtime::state_dir::StateEntry, settings::Resolved,
+};
 
 /// The number of members that check for deleted Kubernetes Nodes and reclaim their address ranges.
 const PRUNERS: usize = 3;
@@ -115,7 +117,7 @@ impl<'a> Membership<'a> {
     }
 
     pub(super) fn fault_file(&self) -> PathBuf {
-        self.resolved.settings.state_dir.join(former::FILE)
+        self.resolved.settings.state_dir.join(StateEntry::MembershipFault)
     }
 
     /// Removes this node's entry, label and condition.

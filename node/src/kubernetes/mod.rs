@@ -33,7 +33,7 @@ use crate::{
     Failure,
     cluster::former,
     daemon::{self, Signals},
-    runtime::state_file::remove_file,
+    runtime::{state_dir::StateEntry, state_file::remove_file},
     settings::{Resolved, Sources, table::flag_of},
 };
 use health::Health;
@@ -290,7 +290,7 @@ fn delete_state(state_dir: &Path) -> io::Result<()> {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             fs::remove_dir_all(entry.path())?;
-        } else if entry.file_name() != turn::FILE {
+        } else if entry.file_name() != StateEntry::Turn.name() {
             remove_file(&entry.path())?;
         }
     }

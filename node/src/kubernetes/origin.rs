@@ -12,14 +12,16 @@ use netnode_kernel::Namespace;
 use netnode_plan::host::links::HOST;
 use serde::{Deserialize, Serialize};
 
-use super::{api::ApiServer, directory::Entry, file_failure, turn};
+use super::{api::ApiServer, directory::Entry, file_failure};
 use crate::{
     Failure,
     dataplane::planning::store::Store,
-    runtime::state_file::{Recovery, StateFile},
+    runtime::{
+        state_dir::StateEntry,
+        state_file::{Recovery, StateFile},
+    },
 };
 
-const FILE: &str = "kubernetes.json";
 /// The name prefix of the backup directories that hold the state from a former Kubernetes cluster.
 const FORMER_PREFIX: &str = "former-cluster-";
 
@@ -43,7 +45,7 @@ impl<'a> Origin<'a> {
         Self {
             api: ApiServer::new(root),
             state_dir,
-            file: StateFile::new(state_dir, FILE, Recovery::Rebuild),
+            file: StateFile::new(state_dir, StateEntry::Kubernetes, Recovery::Rebuild),
         }
     }
 
@@ -59,7 +61,8 @@ impl<'a> Origin<'a> {
     pub(super) async fn is_foreign(&self, cluster: Option<&str>) -> Result<bool, Failure> {
         let current =
             Record { uid: self.api.cluster_uid().await?, ca: self.api.account_file("ca.crt")? };
-        let (stored, is_recorded) = (self.load()?, self.state_dir.join(FILE).exists());
+        let (stored, is_recorded) =
+            (self.load()?, self.state_dir.join(StateEntry::Kubernetes).exists());
         if is_recorded && stored.uid != current.uid {
             return Ok(true);
         }
@@ -88,14 +91,14 @@ impl<'a> Origin<'a> {
             fs::create_dir_all(&former)?;
             for entry in fs::read_dir(self.state_dir)? {
                 let name = entry?.file_name();
-                if name != FILE
-                    && name != turn::FILE
+                if name != StateEntry::Kubernetes.name()
+                    && name != StateEntry::Turn.name()
                     && !name.to_string_lossy().starts_with(FORMER_PREFIX)
                 {
                     fs::rename(self.state_dir.join(&name), former.join(&name))?;
                 }
             }
-            fs::remove_file(self.state_dir.join(FILE))
+            fs::remove_file(self.state_dir.join(StateEntry::Kubernetes))
         };
         move_files().map_err(file_failure("move the state to", &former))?;
         tracing::warn!(

@@ -11,9 +11,7 @@ use std::{
 
 use super::file_failure;
 use crate::Failure;
-
-/// The lock file in the state directory. Pods of earlier releases lock the same file.
-pub(super) const FILE: &str = "turn";
+use crate::runtime::state_dir::StateEntry;
 
 pub(super) struct Turn {
     file: File,
@@ -25,7 +23,7 @@ impl Turn {
         // The kubelet creates the directory world-readable, which the daemon rejects.
         fs::set_permissions(state_dir, Permissions::from_mode(0o700))
             .map_err(file_failure("restrict access to", state_dir))?;
-        let path = state_dir.join(FILE);
+        let path = state_dir.join(StateEntry::Turn);
         let file = File::create(&path).map_err(file_failure("create", &path))?;
         Ok(Self { file, path })
     }

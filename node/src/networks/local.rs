@@ -5,10 +5,11 @@ use std::{collections::BTreeMap, path::Path};
 use netnode_plan::records::{NetworkId, NetworkRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::runtime::state_file::{Recovery, StateFile, StateFileError};
+use crate::runtime::{
+    state_dir::StateEntry,
+    state_file::{Recovery, StateFile, StateFileError},
+};
 
-/// File name in the state directory.
-const FILE: &str = "networks.json";
 const RECOVERY: Recovery = Recovery::Manual(
     "stop this host's containers, move the file aside, and start netnode. Only this host's bridge networks and local \
      macvlan networks are lost; create them again",
@@ -22,7 +23,7 @@ struct Content {
 
 /// Fails if the file of host-local networks would keep the daemon from starting.
 pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
-    StateFile::new(state_dir, FILE, RECOVERY).check::<Content>()
+    StateFile::new(state_dir, StateEntry::LocalNetworks, RECOVERY).check::<Content>()
 }
 
 /// The host-local networks and the file that stores them.
@@ -34,7 +35,7 @@ pub(super) struct LocalNetworks {
 
 impl LocalNetworks {
     pub(super) fn load(state_dir: &Path) -> Result<Self, StateFileError> {
-        let file = StateFile::new(state_dir, FILE, RECOVERY);
+        let file = StateFile::new(state_dir, StateEntry::LocalNetworks, RECOVERY);
         let Content { networks } = file.load()?;
         Ok(Self { file, networks: networks.into_iter().collect() })
     }

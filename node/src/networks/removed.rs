@@ -16,12 +16,11 @@ use netnode_plan::{records::NetworkId, tables::catalog::Catalog};
 use netnode_runtime::{
     fallbacks::Fallback,
     lock,
+    state_dir::StateEntry,
     state_file::{Recovery, StateFile},
 };
 use serde::{Deserialize, Serialize};
 
-/// File name in the state directory.
-pub(crate) const FILE: &str = "removed-networks.json";
 /// Maximum number of names. At the limit, an arbitrary name is evicted.
 const MAX_NAMES: usize = 1024;
 
@@ -45,7 +44,8 @@ pub(super) struct RemovedNames {
 
 impl RemovedNames {
     pub(super) fn load(state_dir: &Path) -> Self {
-        let file = Arc::new(StateFile::new(state_dir, FILE, Recovery::Rebuild));
+        let file =
+            Arc::new(StateFile::new(state_dir, StateEntry::RemovedNetworks, Recovery::Rebuild));
         let Content { names } = file.load_or_default();
         Self { names: Arc::new(Mutex::new(names.into_iter().collect())), file }
     }
@@ -94,6 +94,6 @@ mod tests {
         removed.store(&Catalog::default());
         assert_eq!(removed.name(id(0)), None);
         assert!((1..=MAX_NAMES).all(|number| removed.name(id(number)).is_some()));
-        assert!(!folder.path().join(FILE).exists());
+        assert!(!folder.path().join(StateEntry::RemovedNetworks).exists());
     }
 }

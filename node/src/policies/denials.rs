@@ -24,13 +24,13 @@ use netnode_plan::{
     },
     records::{Direction, EndpointId, Protocol},
 };
-use netnode_runtime::lock;
+use netnode_runtime::{lock, state_dir::StateEntry};
 use tokio::time::Instant;
 
 use super::members::LocalMembers;
 use crate::{
     cluster::clock,
-    dataplane::planning::{EndpointsSnapshot, NAMESPACES_DIR},
+    dataplane::planning::EndpointsSnapshot,
     dns::Dns,
     endpoints::policy_labels::Member,
     runtime::{fallbacks::Fallback, tasks},
@@ -87,7 +87,7 @@ impl Denials {
             denials: Arc::default(),
             members: members.clone(),
             dns: dns.clone(),
-            namespaces: state_dir.join(NAMESPACES_DIR),
+            namespaces: state_dir.join(StateEntry::Namespaces),
             kernel: Arc::default(),
         };
         tasks::stateless("the recorder of denied connections", &recorder, Recorder::run);

@@ -15,14 +15,11 @@ use netnode_api::{
     doctor::Cause,
     files::{self, Fsync},
 };
-use netnode_runtime::lock;
+use netnode_runtime::{lock, state_dir::StateEntry};
 
 use super::{fallbacks::Fallback, state_file::remove_file, systemd};
 use crate::settings::{Resolved, Settings, SettingsError, Sources, file_line, table};
 
-const COPY_FILE: &str = "last-valid.toml";
-/// The file in `state_dir` to which every release writes its process ID when it starts.
-const LOCK_FILE: &str = "lock";
 /// The size of the lock file in the releases that maintain the copy. Earlier releases write fewer bytes.
 const LOCK_FILE_BYTES: u64 = 11;
 /// The settings that grant access. An edit that is not in force may have been meant to restrict them.
@@ -53,7 +50,9 @@ impl ConfigFile {
     /// Loads the settings with which the daemon starts.
     pub(crate) fn open(sources: &Sources) -> Result<(Self, Resolved), SettingsError> {
         let directories = env::var_os("STATE_DIRECTORY").filter(|_| systemd::is_managed());
-        let copy = directories.and_then(|all| Some(env::split_paths(&all).next()?.join(COPY_FILE)));
+        let copy = directories.and_then(|all| {
+            Some(env::split_paths(&all).next()?.join(StateEntry::LastValidSettings))
+        });
         // Load the settings only once, because a pipe is empty when it is read again.
         let loaded = sources.resolve();
         let is_invalid = match &loaded {
@@ -95,7 +94,7 @@ impl ConfigFile {
         if fs::read(copy).is_ok_and(|saved| saved == text) {
             return SAVE_COPY.succeed();
         }
-        let lock_file = lock(&self.active).settings.state_dir.join(LOCK_FILE);
+        let lock_file = lock(&self.active).settings.state_dir.join(StateEntry::Lock);
         let save = || -> io::Result<()> {
             // The lock file must survive a power cut too, because it shows that the copy is current.
             File::open(lock_file)?.sync_all()?;
@@ -143,7 +142,7 @@ impl ConfigFile {
 fn load_copy(sources: &Sources, copy: &Path) -> Option<Resolved> {
     let saved = Sources { config: Some(copy.to_owned()), ..sources.clone() }.resolve().ok()?;
     let has_old_lock =
-        |dir: &Path| Some(fs::metadata(dir.join(LOCK_FILE)).ok()?.len() != LOCK_FILE_BYTES);
+        |dir: &Path| Some(fs::metadata(dir.join(StateEntry::Lock)).ok()?.len() != LOCK_FILE_BYTES);
     // The earlier release may have run with the `state_dir` of the edited file.
     let edited_dir = sources.raw_value("state_dir");
     if has_old_lock(&saved.settings.state_dir)?

@@ -31,13 +31,13 @@ use rustix::{
     },
 };
 
+use crate::runtime::state_dir::StateEntry;
+
 /// Groups of sockets by name.
 pub(crate) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 
 /// Lifetime in seconds of the process that keeps the sockets open. DNS clients have timed out by then.
 const HOLDER_LIFETIME_S: &str = "10";
-/// The lock file of the state directory, which contains the PID of its owner.
-const LOCK_FILE: &str = "lock";
 /// The shell script of the holder process. It waits for `$0` seconds, or until the lock file `$1` no longer
 /// contains PID `$2`, and then gives the new netnode two seconds to take the sockets.
 ///
@@ -70,7 +70,7 @@ pub(crate) fn save(file: &Path, sockets: &SavedSockets) -> io::Result<()> {
     let inode = from.metadata()?.ino();
     let holder = Command::new("sh")
         .args(["-c", HOLDER_SCRIPT, HOLDER_LIFETIME_S])
-        .arg(file.with_file_name(LOCK_FILE))
+        .arg(file.with_file_name(StateEntry::Lock.name()))
         .arg(process::id().to_string())
         .stdin(OwnedFd::from(from))
         .stdout(Stdio::null())
@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn saved_sockets_are_closed_if_the_next_daemon_does_not_take_them() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, lock) = (folder.path().join("sockets"), folder.path().join(LOCK_FILE));
+        let (file, lock) = (folder.path().join("sockets"), folder.path().join(StateEntry::Lock));
         let own = format!("{:>10}\n", process::id());
         fs::write(&lock, &own).unwrap();
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();

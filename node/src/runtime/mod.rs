@@ -7,4 +7,4 @@ pub(crate) mod handover;
 pub(crate) mod systemd;
 pub(crate) mod watchdog;
 
-pub(crate) use netnode_runtime::{fallbacks, state_file, tasks, timers};
+pub(crate) use netnode_runtime::{fallbacks, state_dir, state_file, tasks, timers};

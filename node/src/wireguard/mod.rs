@@ -48,7 +48,7 @@ pub(crate) use host::{Host, is_udp_port_free};
 pub(crate) use link::remove as remove_link;
 pub(crate) use paths::LinkStatus;
 use rows::ClusterView;
-pub(crate) use store::{FILE, INITIAL_FILE, StoredState};
+pub(crate) use store::StoredState;
 use store::{PeerName, Store, UnderlayInfo};
 pub(crate) use switch::SwitchError;
 

@@ -17,15 +17,13 @@ use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Keys, Stage, is_public
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    runtime::state_file::{Recovery, StateFile, StateFileError, remove_file},
+    runtime::{
+        state_dir::StateEntry,
+        state_file::{Recovery, StateFile, StateFileError, remove_file},
+    },
     settings::Endpoint,
 };
 
-/// The file in the state directory. It is absent on hosts that have never used WireGuard.
-pub(crate) const FILE: &str = "wireguard.json";
-/// A copy of the state that `netnode init` or `netnode join` wrote. It exists until the daemon has published an
-/// announcement, from which a lost [`FILE`] can be restored instead.
-pub(crate) const INITIAL_FILE: &str = "initial-wireguard.json";
 const RECOVERY: Recovery = Recovery::Manual(
     "move the file aside and start netnode. If this host then can't reach the other hosts, run `netnode join` again",
 );
@@ -115,9 +113,11 @@ impl StoredState {
     /// Writes the file and its copy, or removes a previous cluster's files if `stored` is `None`.
     pub(crate) fn prepare(stored: Option<&Self>, state_dir: &Path) -> io::Result<()> {
         let store = Store::new(state_dir);
-        [FILE, INITIAL_FILE].into_iter().try_for_each(|name| match stored {
-            Some(stored) => store.file(name).save(stored).map_err(io::Error::other),
-            None => remove_file(&state_dir.join(name)),
+        [StateEntry::WireGuard, StateEntry::InitialWireGuard].into_iter().try_for_each(|name| {
+            match stored {
+                Some(stored) => store.file(name).save(stored).map_err(io::Error::other),
+                None => remove_file(&state_dir.join(name)),
+            }
         })
     }
 
@@ -175,17 +175,19 @@ impl Store {
     }
 
     pub(super) fn load(&self) -> Result<StoredState, StateFileError> {
-        let is_missing = matches!(self.state_dir.join(FILE).try_exists(), Ok(false));
-        self.file(if is_missing { INITIAL_FILE } else { FILE }).load()
+        let is_missing =
+            matches!(self.state_dir.join(StateEntry::WireGuard).try_exists(), Ok(false));
+        self.file(if is_missing { StateEntry::InitialWireGuard } else { StateEntry::WireGuard })
+            .load()
     }
 
     /// Replaces the file, and removes the copy of the initial state, which is then out of date.
     pub(super) fn save(&self, stored: &StoredState) -> io::Result<()> {
-        self.file(FILE).save(stored).map_err(io::Error::other)?;
-        remove_file(&self.state_dir.join(INITIAL_FILE))
+        self.file(StateEntry::WireGuard).save(stored).map_err(io::Error::other)?;
+        remove_file(&self.state_dir.join(StateEntry::InitialWireGuard))
     }
 
-    fn file(&self, name: &str) -> StateFile {
+    fn file(&self, name: StateEntry) -> StateFile {
         StateFile::new(&self.state_dir, name, RECOVERY)
     }
 }

@@ -94,6 +94,7 @@ mod silence;
 mod sites;
 mod small_buffers;
 mod spellings;
+mod state_files;
 mod strays;
 #[cfg(debug_assertions)]
 mod supervision;

@@ -8,8 +8,11 @@ use netnode_plan::host::mesh::{IngressPorts, Target};
 use serde::{Deserialize, Serialize};
 
 use crate::runtime::{
-    fallbacks::Fallback,
-    state_file::{Recovery, StateFile},
+    state_dir::StateEntry,
+    {
+        fallbacks::Fallback,
+        state_file::{Recovery, StateFile},
+    },
 };
 
 const STORE: Fallback = Fallback::note(
@@ -17,9 +20,6 @@ const STORE: Fallback = Fallback::note(
     "load or save the routing mesh's internal ports",
     "new ports are allocated when netnode starts, which interrupts connections between hosts",
 );
-
-/// The file name in the state directory.
-const FILE: &str = "ingress-ports.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Content {
@@ -37,7 +37,7 @@ pub(super) struct IngressPortStore {
 impl IngressPortStore {
     /// Loads the saved ports. If that fails, the planner allocates new ports.
     pub(super) fn load(state_dir: &Path) -> Self {
-        let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
+        let file = StateFile::new(state_dir, StateEntry::IngressPorts, Recovery::Rebuild);
         let content: Content = STORE.check(file.load()).unwrap_or_default();
         Self { file, saved: content.ports.into_iter().collect() }
     }
@@ -79,7 +79,7 @@ mod tests {
         store.save_if_new(&both);
         store.save_if_new(&[(target(80), 50_000)].into());
         assert_eq!(IngressPortStore::load(folder.path()).saved(), &both);
-        std::fs::write(folder.path().join(FILE), "{").unwrap();
+        std::fs::write(folder.path().join(StateEntry::IngressPorts), "{").unwrap();
         assert_eq!(IngressPortStore::load(folder.path()).saved(), &IngressPorts::new());
     }
 }

@@ -70,7 +70,7 @@ use task::Planning;
 use crate::{
     cluster::StartError,
     networks::tables::Tables,
-    runtime::{fallbacks::Fallback, tasks, watchdog::Heartbeat},
+    runtime::{fallbacks::Fallback, state_dir::StateEntry, tasks, watchdog::Heartbeat},
     settings::{Settings, Switch},
 };
 
@@ -81,8 +81,6 @@ const PERSIST: Fallback = Fallback::note(
      host, such as /var/lib/netnode",
 );
 
-/// The subdirectory of the state directory that holds the namespaces of networks.
-pub(crate) const NAMESPACES_DIR: &str = "namespaces";
 /// Capacity of the command queue. Senders wait when it is full.
 const MAX_COMMANDS: usize = 128;
 
@@ -95,10 +93,11 @@ pub(crate) async fn start(
     (locals, stored): (&Arc<Locals>, StoredEndpoints),
 ) -> Result<PlanningClient, StartError> {
     let state_dir = &settings.state_dir;
-    let (linux, kernel) = match Linux::new(&state_dir.join(NAMESPACES_DIR), sandboxes.clone()) {
-        Ok(linux) => (Some(linux), Ok(())),
-        Err(error) => (None, Err(Arc::new(error))),
-    };
+    let (linux, kernel) =
+        match Linux::new(&state_dir.join(StateEntry::Namespaces), sandboxes.clone()) {
+            Ok(linux) => (Some(linux), Ok(())),
+            Err(error) => (None, Err(Arc::new(error))),
+        };
     if linux.as_ref().is_some_and(Linux::has_transient_namespaces) {
         let folder = state_dir.display();
         PERSIST

@@ -21,10 +21,10 @@ use netnode_plan::{
 };
 use tokio::sync::watch;
 
-use super::NAMESPACES_DIR;
 use crate::{
     cluster::members::host_list,
     dataplane::paths::{self, Fault, Faults, PathTestClient, TestTargets},
+    runtime::state_dir::StateEntry,
     settings::Settings,
 };
 
@@ -64,7 +64,8 @@ impl PathTests {
     ) -> Result<(Self, PathTestClient), ServeError> {
         // The error is ignored, because endpoints already report a lack of kernel access.
         let sockets =
-            PathSockets::new(&settings.state_dir.join(NAMESPACES_DIR), sandboxes.clone()).ok();
+            PathSockets::new(&settings.state_dir.join(StateEntry::Namespaces), sandboxes.clone())
+                .ok();
         let (desired, wanted) = watch::channel(TestTargets::default());
         let period = settings.timings().path_test_period;
         let (faults, client) = paths::start(db, sockets, wanted, period).await?;

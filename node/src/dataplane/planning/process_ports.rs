@@ -22,8 +22,11 @@ use serde::{Deserialize, Serialize};
 
 use super::ports::used_ports;
 use crate::runtime::{
-    fallbacks::Fallback,
-    state_file::{Recovery, StateFile},
+    state_dir::StateEntry,
+    {
+        fallbacks::Fallback,
+        state_file::{Recovery, StateFile},
+    },
 };
 
 const STORE: Fallback = Fallback::note(
@@ -32,8 +35,6 @@ const STORE: Fallback = Fallback::note(
     "after a restart, services may take the ports of stopped processes",
 );
 
-/// The file name in the state directory.
-const FILE: &str = "program-ports.json";
 /// Maximum number of ports within one published range that are remembered as belonging to host processes. If a process
 /// later listens on a port beyond this limit, that port is still forwarded to the service.
 const MAX_PORTS_PER_RANGE: usize = 64;
@@ -56,7 +57,7 @@ pub(super) struct ProcessPorts {
 
 impl ProcessPorts {
     pub(super) fn load(state_dir: &Path) -> Self {
-        let file = StateFile::new(state_dir, FILE, Recovery::Rebuild);
+        let file = StateFile::new(state_dir, StateEntry::ProgramPorts, Recovery::Rebuild);
         let content = STORE.check(file.load()).unwrap_or_default();
         Self { file, content, docker_ports: BTreeSet::new(), is_unsaved: false }
     }

@@ -19,11 +19,12 @@ use tokio::sync::watch;
 use super::history::History;
 use crate::{
     cluster::clock::local_time_s,
-    runtime::state_file::{Recovery, StateFile, StateFileError},
+    runtime::{
+        state_dir::StateEntry,
+        state_file::{Recovery, StateFile, StateFileError},
+    },
 };
 
-/// The file name in the state directory.
-pub(crate) const FILE: &str = "endpoints.json";
 /// An upper bound on the file's JSON overhead in bytes, such as field names and punctuation.
 const FIELD_NAMES_LEN: usize = 64;
 
@@ -60,14 +61,14 @@ struct Content {
 
 /// Fails if the endpoints file would keep the daemon from starting.
 pub(crate) fn check_file(state_dir: &Path) -> Result<(), StateFileError> {
-    StateFile::new(state_dir, FILE, recovery(state_dir)).check::<Content>()
+    StateFile::new(state_dir, StateEntry::Endpoints, recovery(state_dir)).check::<Content>()
 }
 
 /// Chooses how to recover from a damaged endpoints file. Starting without the file would disconnect the running
 /// containers, so it is rebuilt automatically only if no netnode networks exist on the host, as after a reboot.
 fn recovery(state_dir: &Path) -> Recovery {
     let mut namespaces =
-        std::fs::read_dir(state_dir.join(super::NAMESPACES_DIR)).into_iter().flatten().flatten();
+        std::fs::read_dir(state_dir.join(StateEntry::Namespaces)).into_iter().flatten().flatten();
     let has_overlay =
         namespaces.any(|it| it.path().to_str().is_some_and(|it| Namespace::open(it).is_ok()));
     let links = nix::net::if_::if_nameindex();
@@ -118,7 +119,7 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(state_dir: &Path, quarantine: Duration) -> Self {
         Self {
-            file: StateFile::new(state_dir, FILE, recovery(state_dir)),
+            file: StateFile::new(state_dir, StateEntry::Endpoints, recovery(state_dir)),
             quarantine,
             saved: Locals::new(),
             json_cache: CowMap::new(),
@@ -262,7 +263,7 @@ mod tests {
         assert_eq!(store.load().unwrap().0, other);
         // Simulate setting the clock back, by moving the file's modification time into the future. That must not extend
         // a backend's drain period.
-        let file = fs::File::open(folder.path().join(FILE)).unwrap();
+        let file = fs::File::open(folder.path().join(StateEntry::Endpoints)).unwrap();
         file.set_modified(SystemTime::now() + Duration::from_hours(3)).unwrap();
         assert!(store.load().unwrap().0.values().all(|local| local.drained_s == Some(0)));
     }
@@ -290,7 +291,7 @@ mod tests {
             "sandbox":"/run/netns/api","interface":"eth0","addresses":["10.0.0.2/20"],
             "mac":[2,0,0,0,0,1],"default_route":true,"moves":3}}]]}}"#
         );
-        fs::write(folder.path().join(FILE), text).unwrap();
+        fs::write(folder.path().join(StateEntry::Endpoints), text).unwrap();
         let all = Store::new(folder.path(), Duration::ZERO).load().unwrap();
         let [local] = all.0.values().collect::<Vec<_>>()[..] else { panic!("{all:?}") };
         assert_eq!((local.moves, &local.published, &local.backend), (3, &vec![], &None));

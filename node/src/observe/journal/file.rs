@@ -13,9 +13,8 @@ use std::{
 use netnode_api::files::{self, Fsync};
 
 use super::{Journal, JournalEntry, MAX_EVENTS};
+use crate::runtime::state_dir::StateEntry;
 
-/// The journal's file name in the state directory.
-pub(crate) const FILE: &str = "events.jsonl";
 /// The file is rewritten when it would exceed this number of lines.
 const MAX_LINES: usize = 4 * MAX_EVENTS;
 /// The maximum number of bytes to load.
@@ -34,7 +33,7 @@ pub(super) struct JournalFile {
 impl JournalFile {
     /// Reads the events of this node into a journal.
     pub(super) fn load(state_dir: &Path, node: &str, journal: &Journal) -> Self {
-        let path = state_dir.join(FILE);
+        let path = state_dir.join(StateEntry::Events);
         let lines = File::open(&path).map(|file| BufReader::new(file.take(MAX_BYTES)).split(b'\n'));
         let events = lines.into_iter().flatten().map_while(Result::ok);
         let events = events.filter_map(|line| serde_json::from_slice::<JournalEntry>(&line).ok());

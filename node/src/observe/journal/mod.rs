@@ -24,7 +24,6 @@ use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 use tokio::{net::UnixStream, sync::Notify, time::sleep};
 
-pub(crate) use self::file::FILE;
 use self::file::JournalFile;
 
 use crate::{

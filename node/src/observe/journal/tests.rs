@@ -1,6 +1,7 @@
 //! Tests for the journal's retention, coalescing and persistence.
 
 use super::*;
+use crate::runtime::state_dir::StateEntry;
 
 const MINUTE_US: u64 = 60_000_000;
 
@@ -62,7 +63,8 @@ fn repeated_events_are_coalesced_and_do_not_evict_other_events() {
 #[tokio::test]
 async fn journal_survives_a_restart_and_its_file_size_is_bounded() {
     let folder = tempfile::tempdir().unwrap();
-    let (path, journal) = (folder.path().join(FILE), Journal::open(folder.path(), "a"));
+    let (path, journal) =
+        (folder.path().join(StateEntry::Events), Journal::open(folder.path(), "a"));
     journal.add(7, event(1, "db", "created"));
     for round in 2..6_000 {
         journal.add(7, event(round, "prices", &format!("wrote row {round}")));
@@ -88,7 +90,7 @@ fn an_event_from_an_older_release_coalesces_with_its_repeat_despite_different_wo
     let old = HostEvent { action: None, ..event(1, "web", "attached, 10.0.0.2/20") };
     let line = serde_json::to_string(&JournalEntry { number: 1, event: old }).unwrap();
     assert!(!line.contains("action"));
-    fs::write(folder.path().join(FILE), line).unwrap();
+    fs::write(folder.path().join(StateEntry::Events), line).unwrap();
     let journal = Journal::open(folder.path(), "a");
     journal.add(7, HostEvent { action: Some(Action::Attached), ..event(2, "web", "connected") });
     let all = journal.since(0, 0, usize::MAX);
