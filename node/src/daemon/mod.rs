@@ -16,7 +16,7 @@ use std::{iter, path::Path, pin::pin, sync::Arc, time::Duration};
 use futures_util::future::OptionFuture;
 use netdb::{Farewell, MemberState, NetDb, OpenError, StopError};
 use netnode_api::{doctor::Cause, node::Left};
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use tokio::{
     net::TcpListener,
     signal::unix::{Signal, SignalKind, signal},
@@ -487,6 +487,14 @@ fn supervise_store(db: &NetDb) {
 fn open_failure(error: &OpenError) -> Failure {
     let failure = Failure::new(error);
     match error {
+        // Only a running member writes the journal, and leaving deletes it.
+        OpenError::NotAMember(dir) if Path::new(dir).join(StateEntry::Events).exists() => {
+            failure.with_hint(format!(
+                "this host was in a cluster, but {} is missing; restore the state directory from a backup, or join the \
+                 cluster again with `netnode join TOKEN ADDRESS`",
+                StateEntry::Store
+            ))
+        }
         OpenError::NotAMember(_) => {
             failure.with_hint(format!("{NO_CLUSTER_HINT}; to use a different state directory, specify --state-dir"))
         }

@@ -3,15 +3,21 @@
 
 mod comparer;
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use netnode_kernel::{Failure, Kernel, KernelError};
-use netnode_plan::host::{
-    desired::Desired,
-    firewall::{self, FilterFeature},
-    links::{Kind, Netns, Seen},
-    policy,
-    reconcile::{Action, LinkChange, Obstacle, plan_filters},
+use netnode_plan::{
+    host::{
+        desired::Desired,
+        firewall::{self, FilterFeature},
+        links::{Kind, Netns, Seen},
+        policy,
+        reconcile::{Action, LinkChange, Obstacle, plan_filters},
+    },
+    records::EndpointId,
 };
 
 pub use self::comparer::Comparer;
@@ -41,6 +47,8 @@ pub struct Report {
     pub closed: Option<KernelError>,
     /// The features whose rules the kernel rejects.
     pub rejected: Rejected,
+    /// The endpoints that had interfaces before any action. Only [`Comparer::compare`] lists them.
+    pub found_endpoints: BTreeSet<EndpointId>,
 }
 
 impl Report {

@@ -1,7 +1,7 @@
 //! Loses or ages each file of the state directory in turn, as a damaged disk or a partial restore does.
 //!
-//! Afterwards the host must work as before, or else refuse to start or report a finding. A denied connection must never
-//! get through.
+//! Afterwards the host must work as before, or else refuse to start or report what is wrong. A denied connection must
+//! never get through.
 
 use std::{collections::BTreeMap, fs, path::PathBuf, thread};
 
@@ -77,11 +77,13 @@ fn for_each_file(test: &str, replacement: fn(Option<&Vec<u8>>) -> Option<&Vec<u8
     };
     let Some(files) = apart(&changed_files) else { return };
     assert!(files.contains_key(StateEntry::Endpoints.name()), "{:?}", files.keys());
-    for name in files.keys() {
-        println!("replacing {name}");
+    for entry in files.keys().map(|name| entry_of(name)) {
         apart(&|mut used| {
             let daemon = &mut used.site.daemons[0];
             daemon.stop();
+            let name =
+                &read_files(daemon).into_keys().find(|name| entry_of(name) == entry).unwrap();
+            println!("replacing {name}");
             match replacement(used.older.get(name)) {
                 Some(content) => fs::write(daemon.state(name), content).unwrap(),
                 None => fs::remove_file(daemon.state(name)).unwrap(),
@@ -124,6 +126,7 @@ impl UsedSite {
         run(&site, 0, "service create -n web --publish 8080:80 api", 0, &[]);
         attach(&site, 0, "new", "-n web --service api");
         attach(&site, 0, "db", "-n web");
+        attach(&site, 0, "job", "-n local");
         let address = |name| {
             let daemon = &site.daemons[0];
             format!("{}:80", addresses(&daemon.ask(daemon.client.endpoint(name)).unwrap())[0])
@@ -136,36 +139,35 @@ impl UsedSite {
 
     fn works(&self) -> bool {
         let daemon = &self.site.daemons[0];
-        self.allowed.iter().all(|to| ask(&self.client, to).is_some())
-            && ["web", "local"].iter().all(|it| daemon.ask(daemon.client.network(it)).is_ok())
-            && ["old", "new", "db"].iter().all(|it| daemon.ask(daemon.client.endpoint(it)).is_ok())
+        ["web", "local"].iter().all(|it| daemon.ask(daemon.client.network(it)).is_ok())
+            && ["old", "new", "db", "job"]
+                .iter()
+                .all(|it| daemon.ask(daemon.client.endpoint(it)).is_ok())
             && daemon.ask(daemon.client.service("api")).is_ok()
+            && self.allowed.iter().all(|to| ask(&self.client, to).is_some())
     }
 
+    /// Starts the daemon after `file` was lost or replaced.
     fn check(&mut self, file: &str) {
         let daemon = &mut self.site.daemons[0];
-        daemon.clear_log().unwrap();
-        daemon.spawn().unwrap();
-        let mut has_ended = false;
-        until("the daemon answers or ends", || {
-            has_ended = netdb_tests::node::Node::ended(daemon).unwrap().is_some();
-            has_ended || daemon.ask(daemon.client.status()).is_ok()
-        });
-        if has_ended {
-            println!("REFUSED {}", daemon.log());
-        } else {
-            let daemon = &self.site.daemons[0];
-            let start = std::time::Instant::now();
-            while !self.works() && start.elapsed().as_secs() < 8 {}
-            println!(
-                "WORKS {} {:?}",
-                self.works(),
-                daemon.ask(daemon.client.doctor()).map(|it| it
-                    .findings
-                    .into_iter()
-                    .map(|it| it.what)
-                    .collect::<Vec<_>>())
-            );
+        let report = match entry_of(file).unwrap() {
+            StateEntry::Identity | StateEntry::Store if !daemon.state(file).exists() => {
+                let error = daemon.netnode(&[]).failed_with(1).unwrap().stderr;
+                assert!(error.contains(file) && error.contains("from a backup"), "{error}");
+                return assert!(is_blocked(&self.client, &self.denied), "{file}");
+            }
+            StateEntry::Endpoints => Some("endpoints.json lacks"),
+            StateEntry::LocalNetworks => Some("still has endpoints (job)"),
+            _ => None,
+        };
+        daemon.start();
+        let daemon = &self.site.daemons[0];
+        match report {
+            None => until(&format!("the host works despite {file}"), || self.works()),
+            Some(text) => until(&format!("doctor says `{text}`"), || {
+                let findings = daemon.ask(daemon.client.findings()).unwrap();
+                findings.iter().any(|it| it.what.contains(text))
+            }),
         }
         assert!(is_blocked(&self.client, &self.denied), "{file}");
     }

@@ -120,7 +120,7 @@ pub(crate) async fn start(
         commands: queue,
         snapshot: publisher,
         stored,
-        reconciler: Reconciler::new(linux, settings.timings().reconcile_period),
+        reconciler: Reconciler::new(linux, Arc::clone(locals), settings.timings().reconcile_period),
         ipsec: IpsecClient::start(db).await?,
         drivers: drivers.subscribe(),
         paths,

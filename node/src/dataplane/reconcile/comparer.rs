@@ -50,7 +50,9 @@ impl Comparer {
     ) -> Result<Report, KernelError> {
         self.settled = None;
         let view = KernelView::read_all(kernel, wanted)?;
-        self.compare_with(kernel, wanted, view)
+        let links = view.seen().values().flat_map(|links| links.values());
+        let found_endpoints = links.filter_map(|link| link.mark?.endpoint).collect();
+        Ok(Report { found_endpoints, ..self.compare_with(kernel, wanted, view)? })
     }
 
     /// If the host's rules include network policies, restores them immediately instead of waiting for the full
