@@ -13,7 +13,7 @@ use netdb_gossip_core::{identity::PublicIdentity, packet::LAST_VERSION, token::T
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::{mpsc, oneshot},
+    sync::mpsc,
     time::{Instant, timeout},
 };
 
@@ -22,10 +22,12 @@ use crate::{
     bind::{canonical, disable_nagle},
     handshake::{HandshakeError, SecureSession, respond},
     hello::{BadHello, HELLO_LEN, Hello, Mode, PREFIX_LEN, Refusal, Reply},
-    incoming::{Incoming, TokenAnswer},
+    incoming::{Incoming, TokenAnswer, query_owner},
     limiter::{JoinSlot, Slot},
-    shell::{Shell, split_encrypted},
-    stream::{StreamControl, StreamTask},
+    record::split_encrypted,
+    shell::Shell,
+    stream::StreamTask,
+    stream_control::StreamControl,
 };
 
 /// Pause after a system error (such as too many open files), to avoid a busy loop.
@@ -185,17 +187,6 @@ async fn read_hello(stream: &mut TcpStream) -> Result<Hello, RejectReason> {
     Hello::check_prefix(prefix).map_err(rejected)?;
     stream.read_exact(rest).await?;
     Hello::from_bytes(bytes).map_err(rejected)
-}
-
-/// Sends a request to the application that owns the transport, and waits for the reply. Returns `None` if the
-/// application drops the request.
-pub(crate) async fn query_owner<T>(
-    owner: &mpsc::Sender<Incoming>,
-    question: impl FnOnce(oneshot::Sender<T>) -> Incoming,
-) -> Option<T> {
-    let (reply, answer) = oneshot::channel();
-    owner.send(question(reply)).await.ok()?;
-    answer.await.ok()
 }
 
 async fn is_member(owner: &mpsc::Sender<Incoming>, identity: PublicIdentity) -> bool {

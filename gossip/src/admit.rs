@@ -9,14 +9,12 @@ use tokio::{
 };
 
 use crate::{
-    accept::query_owner,
     hello::Refusal,
-    incoming::{Incoming, JoinRefusal},
+    incoming::{Incoming, JoinRefusal, query_owner},
     join::JoinResponse,
     limits::{MAX_JOIN_ANSWER, MAX_JOIN_REQUEST},
-    record::RecordError,
+    record::{RecordError, StreamReader, StreamWriter},
     shell::Shell,
-    stream::{StreamReader, StreamWriter},
 };
 
 /// A joiner with a valid token.

@@ -158,6 +158,17 @@ impl Inbox {
     }
 }
 
+/// Sends a request to the application that owns the transport, and waits for the reply. Returns `None` if the
+/// application drops the request.
+pub(crate) async fn query_owner<T>(
+    owner: &mpsc::Sender<Incoming>,
+    question: impl FnOnce(oneshot::Sender<T>) -> Incoming,
+) -> Option<T> {
+    let (reply, answer) = oneshot::channel();
+    owner.send(question(reply)).await.ok()?;
+    answer.await.ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

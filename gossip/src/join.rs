@@ -21,8 +21,7 @@ use crate::{
     hello::{Hello, Mode, Refusal},
     incoming::JoinRefusal,
     limits::{MAX_JOIN_REQUEST, MAX_REFUSAL_TEXT, MAX_STREAM_MESSAGE},
-    record::{Record, RecordError},
-    shell::split_encrypted,
+    record::{Record, RecordError, split_encrypted},
 };
 
 /// Why a join failed. Nothing has changed on this side. The cluster may have admitted the node only if the

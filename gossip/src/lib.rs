@@ -10,6 +10,7 @@
 mod accept;
 mod admit;
 mod bind;
+mod config;
 pub mod conformance;
 mod handshake;
 mod hello;
@@ -26,12 +27,14 @@ mod shell;
 mod stats;
 mod stop;
 mod stream;
+mod stream_control;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod udp;
 
 pub use bind::BindError;
+pub use config::Config;
 pub use handshake::Psk;
 pub use hello::{Refusal, STREAM_VERSION};
 pub use incoming::{Inbox, Incoming, JoinRefusal, TokenAnswer};
@@ -42,4 +45,4 @@ pub use limits::{
 };
 pub use peers::SendError;
 pub use stats::Stats;
-pub use transport::{Config, Transport};
+pub use transport::Transport;

@@ -1,13 +1,13 @@
 //! An in-memory network for `netdb::testing`. This module is not a stable interface.
 //!
-//! It replaces the sockets and Noise sessions of a [`Transport`], and keeps its queues, limits and admission checks.
-//! It must never use randomness other than its seeded generator.
+//! It replaces the sockets and Noise sessions of a [`Transport`](crate::Transport), and keeps its queues, limits and
+//! admission checks. It must never use randomness other than its seeded generator.
 
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
     ops::RangeInclusive,
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -20,13 +20,12 @@ use tokio::{
 };
 
 use crate::{
-    accept::query_owner,
-    incoming::{Channels, Inbox, Incoming, channels},
-    shell::Shell,
+    incoming::{Channels, Incoming, query_owner},
+    limits::Limits,
+    peers::Peers,
     stats::Counters,
     stop::lock,
-    stream::StreamControl,
-    transport::{Config, Transport},
+    stream_control::StreamControl,
 };
 
 /// The range of one-way delays. Packets overtake each other within this range.
@@ -46,6 +45,14 @@ struct State {
     partitions: Vec<Vec<SocketAddr>>,
 }
 
+/// The sending side of a transport.
+pub(crate) struct Origin<'a> {
+    pub(crate) local: SocketAddr,
+    pub(crate) limits: &'a Limits,
+    pub(crate) counters: &'a Counters,
+    pub(crate) peers: &'a Peers,
+}
+
 /// The receiving side of a transport.
 #[derive(Clone)]
 struct Listener {
@@ -61,16 +68,6 @@ impl Network {
         let rng = ChaCha8Rng::seed_from_u64(seed);
         let state = State { rng, loss: 0.0, listeners: BTreeMap::new(), partitions: Vec::new() };
         Self(Arc::new(Mutex::new(state)))
-    }
-
-    /// Like [`Transport::bind`]. The transport replaces an earlier transport at the same address.
-    pub fn bind(&self, config: Config) -> (Transport, Inbox) {
-        let (channels, inbox) = channels(config.limits.packets, config.limits.messages);
-        let shell = Shell::new(config, Weak::new(), &channels);
-        let shell = Arc::new(Shell { memory: Some(self.clone()), ..shell });
-        let (identity, counters) = (shell.keys.identity.public(), Arc::clone(&shell.counters));
-        lock(&self.0).listeners.insert(shell.local, Listener { identity, counters, channels });
-        (Transport::new(shell), inbox)
     }
 
     /// Separates `side` from all other addresses.
@@ -93,10 +90,21 @@ impl Network {
         lock(&self.0).partitions.iter().all(|side| side.contains(&from) == side.contains(&to))
     }
 
-    pub(crate) fn send_packet(&self, shell: &Shell, to: SocketAddr, bytes: Vec<u8>) {
-        shell.counters.packets_sent.add(1);
-        shell.counters.packet_bytes_sent.add(bytes.len() as u64);
-        let (network, from) = (self.clone(), shell.local);
+    /// Delivers later transmissions for `addr` to `channels`.
+    pub(crate) fn listen(
+        &self,
+        addr: SocketAddr,
+        identity: PublicIdentity,
+        counters: Arc<Counters>,
+        channels: Channels,
+    ) {
+        lock(&self.0).listeners.insert(addr, Listener { identity, counters, channels });
+    }
+
+    pub(crate) fn send_packet(&self, origin: &Origin<'_>, to: SocketAddr, bytes: Vec<u8>) {
+        origin.counters.packets_sent.add(1);
+        origin.counters.packet_bytes_sent.add(bytes.len() as u64);
+        let (network, from) = (self.clone(), origin.local);
         // The task doesn't belong to the transport, because a packet in flight outlives its sender.
         tokio::spawn(async move {
             let Some(peer) = network.transmit(from, to).await else { return };
@@ -111,13 +119,13 @@ impl Network {
     /// Opens a stream, delivers the peer's queued messages, and closes the stream again.
     pub(crate) async fn run_stream(
         &self,
-        shell: &Shell,
+        origin: &Origin<'_>,
         (to, addr): (NodeId, SocketAddr),
         owner: mpsc::Sender<Incoming>,
     ) {
-        let has_lost = match timeout(shell.limits.handshake, self.open(shell, to, addr)).await {
-            Ok(Some((from, peer))) => deliver_queue(shell, from, &peer).await,
-            _ => shell.peers.dial_failed(to),
+        let has_lost = match timeout(origin.limits.handshake, self.open(origin, to, addr)).await {
+            Ok(Some((from, peer))) => deliver_queue(origin, from, &peer).await,
+            _ => origin.peers.dial_failed(to),
         };
         if has_lost {
             let _ = owner.send(Incoming::StreamFailed { to }).await;
@@ -127,20 +135,20 @@ impl Network {
     /// Retransmits until the peer is reached. Returns this node's ID and the peer, if the peer admits this node.
     async fn open(
         &self,
-        shell: &Shell,
+        origin: &Origin<'_>,
         to: NodeId,
         addr: SocketAddr,
     ) -> Option<(NodeId, Listener)> {
         let peer = loop {
-            match self.transmit(shell.local, addr).await {
+            match self.transmit(origin.local, addr).await {
                 Some(listener) => break listener,
                 None => sleep(RETRANSMIT_DELAY).await,
             }
         };
-        let identity = lock(&self.0).listeners.get(&shell.local)?.identity;
+        let identity = lock(&self.0).listeners.get(&origin.local)?.identity;
         let request = |reply| Incoming::Admission { identity, reply };
         let is_admitted = query_owner(&peer.channels.streams, request).await?;
-        shell.peers.record_refusal(to, !is_admitted);
+        origin.peers.record_refusal(to, !is_admitted);
         (is_admitted && peer.identity.node_id() == to).then_some((identity.node_id(), peer))
     }
 
@@ -160,18 +168,18 @@ impl Network {
 }
 
 /// Passes the messages that are queued for `peer` to its owner. Returns whether any message was lost.
-async fn deliver_queue(shell: &Shell, from: NodeId, peer: &Listener) -> bool {
+async fn deliver_queue(origin: &Origin<'_>, from: NodeId, peer: &Listener) -> bool {
     let to = peer.identity.node_id();
-    let Some(id) = shell.peers.add_outbound(to, &StreamControl::new(false)) else { return false };
+    let Some(id) = origin.peers.add_outbound(to, &StreamControl::new(false)) else { return false };
     while let Ok(permit) = peer.channels.streams.reserve().await
-        && let Some(message) = shell.peers.take(to, id)
+        && let Some(message) = origin.peers.take(to, id)
     {
-        shell.counters.messages_sent.add(1);
-        shell.counters.messages_delivered.add(1);
-        shell.counters.message_bytes_sent.add(message.len() as u64);
+        origin.counters.messages_sent.add(1);
+        origin.counters.messages_delivered.add(1);
+        origin.counters.message_bytes_sent.add(message.len() as u64);
         peer.counters.messages_received.add(1);
         peer.counters.message_bytes_received.add(message.len() as u64);
         permit.send(Incoming::Stream { from, message });
     }
-    shell.peers.remove_stream(to, id, false)
+    origin.peers.remove_stream(to, id, false)
 }

@@ -16,7 +16,7 @@ use netdb_gossip_core::identity::NodeId;
 use crate::{
     limits::{Limits, MAX_STREAM_MESSAGE},
     stop::lock,
-    stream::StreamControl,
+    stream_control::StreamControl,
 };
 
 /// Maximum number of peers that are recorded as having rejected this node.

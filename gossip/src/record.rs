@@ -15,9 +15,15 @@ use std::{io, sync::Arc};
 
 use snow::StatelessTransportState;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
+    net::{
+        TcpStream,
+        tcp::{OwnedReadHalf, OwnedWriteHalf},
+    },
     time::Instant,
 };
+
+use crate::handshake::SecureSession;
 
 /// Maximum size of a record's ciphertext, which is Noise's message size limit.
 const MAX_RECORD: usize = 65_535;
@@ -31,6 +37,19 @@ const KIND_START: u8 = 0;
 const KIND_CONTINUE: u8 = 1;
 const KIND_ACK: u8 = 2;
 const KIND_CLOSE: u8 = 3;
+
+pub(crate) type StreamReader = Reader<BufReader<OwnedReadHalf>>;
+pub(crate) type StreamWriter = Writer<OwnedWriteHalf>;
+
+/// Splits a connection into an encrypted reader and writer.
+pub(crate) fn split_encrypted(
+    stream: TcpStream,
+    secured: &SecureSession,
+) -> (StreamReader, StreamWriter) {
+    let (read, write) = stream.into_split();
+    let reader = Reader::new(BufReader::new(read), Arc::clone(&secured.session));
+    (reader, Writer::new(write, Arc::clone(&secured.session)))
+}
 
 /// Why no further record can be read or written.
 #[derive(Debug, thiserror::Error)]

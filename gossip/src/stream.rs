@@ -5,60 +5,23 @@
 //! Close and goes on reading; when both have done so and everything is acknowledged, the connection ends and
 //! nothing is lost. This module must never exceed the configured timeouts or block other streams.
 
-use std::{
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
-    time::Duration,
-};
+mod dial;
+
+use std::{sync::Arc, time::Duration};
 
 use netdb_gossip_core::identity::NodeId;
-use tokio::{
-    io::BufReader,
-    net::tcp::{OwnedReadHalf, OwnedWriteHalf},
-    sync::{Notify, mpsc},
-    time::Instant,
-};
+use tokio::{sync::mpsc, time::Instant};
 
+pub(crate) use self::dial::dial;
 use crate::{
     incoming::Incoming,
     limits::{Limits, MAX_STREAM_MESSAGE},
     peers::StreamId,
-    record::{PartialMessage, Reader, Record, RecordError, Writer},
+    record::{PartialMessage, Record, RecordError, StreamReader, StreamWriter},
     shell::Shell,
     stop::lock,
+    stream_control::StreamControl,
 };
-
-pub(crate) type StreamReader = Reader<BufReader<OwnedReadHalf>>;
-pub(crate) type StreamWriter = Writer<OwnedWriteHalf>;
-
-/// The state of a stream that other tasks see and control.
-#[derive(Debug)]
-pub(crate) struct StreamControl {
-    inbound: bool,
-    /// Whether the stream has stopped taking messages from the peer's send queue.
-    retired: AtomicBool,
-    aborted: AtomicBool,
-    abort_signal: Notify,
-    wake: Notify,
-    flow: Mutex<Flow>,
-}
-
-/// Message counts, acknowledgements and close state for both directions of a stream.
-#[derive(Debug)]
-struct Flow {
-    /// When a record was last sent or received.
-    last_activity: Instant,
-    /// When the current wait for an ack began, or `None` if all sent messages are acknowledged.
-    unacked_since: Option<Instant>,
-    sent: u64,
-    acked: u64,
-    received: u64,
-    ack_sent: u64,
-    close_sent: Option<Instant>,
-    peer_closed: bool,
-}
 
 /// The next action of the writing half.
 enum WriteAction {
@@ -68,78 +31,6 @@ enum WriteAction {
     Wait(Instant),
     Done,
     GiveUp,
-}
-
-impl StreamControl {
-    pub(crate) fn new(inbound: bool) -> Arc<Self> {
-        Arc::new(Self {
-            inbound,
-            retired: AtomicBool::new(false),
-            aborted: AtomicBool::new(false),
-            abort_signal: Notify::new(),
-            wake: Notify::new(),
-            flow: Mutex::new(Flow {
-                last_activity: Instant::now(),
-                unacked_since: None,
-                sent: 0,
-                acked: 0,
-                received: 0,
-                ack_sent: 0,
-                close_sent: None,
-                peer_closed: false,
-            }),
-        })
-    }
-
-    /// Whether the peer opened this stream.
-    pub(crate) fn is_inbound(&self) -> bool {
-        self.inbound
-    }
-
-    /// Whether the stream can still take messages from the peer's queue.
-    pub(crate) fn is_open(&self) -> bool {
-        !self.retired.load(SeqCst) && !self.is_aborted()
-    }
-
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.aborted.load(SeqCst)
-    }
-
-    /// The number of messages that were sent and are not acknowledged yet.
-    pub(crate) fn unacknowledged(&self) -> usize {
-        let flow = lock(&self.flow);
-        usize::try_from(flow.sent.saturating_sub(flow.acked)).unwrap_or(usize::MAX)
-    }
-
-    /// Wakes the stream's writer, so that it checks for a message, ack or close to send.
-    pub(crate) fn wake(&self) {
-        self.wake.notify_one();
-    }
-
-    /// Stops taking messages from the queue.
-    pub(crate) fn retire(&self) {
-        self.retired.store(true, SeqCst);
-    }
-
-    /// Ends the stream immediately.
-    pub(crate) fn abort(&self) {
-        self.aborted.store(true, SeqCst);
-        self.abort_signal.notify_one();
-    }
-}
-
-impl Flow {
-    fn has_unacked(&self) -> bool {
-        self.sent > self.acked
-    }
-
-    /// Both sides have closed, and every message is acknowledged.
-    fn is_done(&self) -> bool {
-        self.close_sent.is_some()
-            && self.peer_closed
-            && !self.has_unacked()
-            && self.ack_sent == self.received
-    }
 }
 
 /// The state of the task that runs one stream.
@@ -265,7 +156,7 @@ impl StreamTask {
                     // assigned to the closing stream.
                     let redial = self.shell.peers.retire(self.peer, self.id);
                     if let Some(addr) = redial {
-                        self.shell.dial(self.peer, addr);
+                        dial(&self.shell, self.peer, addr);
                     }
                     writer.close(Instant::now() + limits.message).await?;
                     lock(&self.control.flow).close_sent = Some(Instant::now());
@@ -313,7 +204,7 @@ impl StreamTask {
         // The accepting side waits a little longer, so that usually the side that opened the stream
         // closes it.
         let idle = flow.last_activity
-            + if self.control.inbound { idle_timeout * 9 / 8 } else { idle_timeout };
+            + if self.control.is_inbound() { idle_timeout * 9 / 8 } else { idle_timeout };
         if flow.close_sent.is_none() && !flow.has_unacked() && idle <= now {
             return WriteAction::Close;
         }

@@ -8,31 +8,18 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use netdb_gossip_core::identity::{ClusterId, Identity, NodeId};
+use netdb_gossip_core::identity::NodeId;
 
 use crate::{
     accept,
     bind::{self, BindError},
+    config::Config,
     incoming::{Inbox, channels},
-    limits::Limits,
     peers::SendError,
     shell::Shell,
     stats::Stats,
-    udp,
+    stream, udp,
 };
-
-/// The arguments of [`Transport::bind`].
-#[derive(Debug)]
-pub struct Config {
-    /// Address and port for UDP and TCP; port 0 takes one that is free for both.
-    pub listen: SocketAddr,
-    /// This node's identity.
-    pub identity: Identity,
-    /// The cluster that peers must belong to.
-    pub cluster: ClusterId,
-    /// Connection limits, queue capacities and timeouts.
-    pub limits: Limits,
-}
 
 /// The sockets of one node and their tasks. Clones share them; all tasks end when the last clone is
 /// dropped or after [`Transport::shutdown`].
@@ -76,7 +63,7 @@ impl Transport {
         Ok((Self::new(shell), inbox))
     }
 
-    pub(crate) fn new(shell: Arc<Shell>) -> Self {
+    fn new(shell: Arc<Shell>) -> Self {
         Self { running: Arc::new(AbortOnDrop(shell)) }
     }
 
@@ -90,7 +77,7 @@ impl Transport {
         let shell = &self.running.0;
         #[cfg(feature = "testing")]
         if let Some(network) = &shell.memory {
-            return network.send_packet(shell, to, bytes.to_vec());
+            return network.send_packet(&shell.origin(), to, bytes.to_vec());
         }
         // The socket is gone after a shutdown.
         if let Some(udp) = shell.udp.upgrade() {
@@ -115,7 +102,7 @@ impl Transport {
             return Err(SendError::ToSelf);
         }
         if let Some(addr) = shell.peers.push(to, addr, message)? {
-            shell.dial(to, addr);
+            stream::dial(shell, to, addr);
         }
         Ok(())
     }
@@ -152,8 +139,8 @@ impl Transport {
         self.running.0.peers.is_empty()
     }
 
-    /// Stops receiving, waits up to [`Limits::shutdown`] for queued messages to leave, and returns when
-    /// no task is left. The owner should go on reading its [`Inbox`] meanwhile: peers wait for their
+    /// Stops receiving, waits up to [`Limits::shutdown`](crate::Limits::shutdown) for queued messages to leave, and
+    /// returns when no task is left. The owner should go on reading its [`Inbox`] meanwhile: peers wait for their
     /// acks before they close.
     pub async fn shutdown(&self) {
         let shell = &self.running.0;
@@ -166,5 +153,22 @@ impl Transport {
     pub async fn shutdown_without(&self, stopped: BTreeSet<NodeId>) {
         self.running.0.abandoned.send_replace(stopped);
         self.shutdown().await;
+    }
+}
+
+#[cfg(feature = "testing")]
+impl crate::memory::Network {
+    /// Like [`Transport::bind`]. The transport replaces an earlier transport at the same address.
+    pub fn bind(&self, config: Config) -> (Transport, Inbox) {
+        let (channels, inbox) = channels(config.limits.packets, config.limits.messages);
+        let shell = Shell::new(config, std::sync::Weak::new(), &channels);
+        let shell = Arc::new(Shell { memory: Some(self.clone()), ..shell });
+        self.listen(
+            shell.local,
+            shell.keys.identity.public(),
+            Arc::clone(&shell.counters),
+            channels,
+        );
+        (Transport::new(shell), inbox)
     }
 }

@@ -13,9 +13,7 @@ use crate::{
     MAX_DATAGRAM, MAX_STREAM_MESSAGE,
     handshake::{Keys, initiate},
     hello::Hello,
-    record::{Record, RecordError},
-    shell::split_encrypted,
-    stream::{StreamReader, StreamWriter},
+    record::{Record, RecordError, StreamReader, StreamWriter, split_encrypted},
 };
 
 /// Reads until the other side closes; returns what it sent.

@@ -10,8 +10,7 @@ use crate::{
     handshake::{Keys, initiate},
     hello::{Hello, Mode},
     join,
-    record::Record,
-    shell::split_encrypted,
+    record::{Record, split_encrypted},
 };
 
 fn good(id: TokenId) -> Option<TokenAnswer> {
