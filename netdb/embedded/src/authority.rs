@@ -35,8 +35,9 @@ use zeroize::Zeroizing;
 
 use crate::{
     config::is_in_memory,
-    db::{ChangeError, NetDb, Stopped},
+    db::{ChangeError, NetDb},
     entropy,
+    reply::Stopped,
     state_dir::{StateDir, StateDirError, check_file, create_private},
 };
 

@@ -33,13 +33,12 @@ use tokio::{
 use crate::{
     Settings,
     address::detect_address,
-    command::{Command, Reply, Stop},
     config::is_in_memory,
     config::{ConfigError, is_reachable},
-    driver::{Driver, MAX_WATCHES},
+    driver::{Command, Driver, MAX_WATCHES, Stop},
     events::Events,
     info::{Info, Stats},
-    network::{AttachError, Network},
+    reply::{Reply, Stopped},
     storage::StorageError,
     watch::{Watch, WatchError},
 };
@@ -49,11 +48,6 @@ pub const MAX_PAGE: usize = 1024;
 
 /// How long [`NetDb::token`] waits for the join token to be rotated after a node has left.
 const TOKEN_ROTATION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The node was stopped, through this handle or another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the database on this host has stopped")]
-pub struct Stopped;
 
 /// An error during shutdown. The node has stopped regardless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,8 +90,9 @@ pub enum Never {}
 
 /// A handle to a running node. Clones refer to the same node.
 ///
-/// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`], [`Table`](crate::Table) and
-/// mirror are dropped instead, the node stops without notifying its peers, which treat it as failed.
+/// Call [`NetDb::stop`] to shut down gracefully. If the last clone, [`Network`](crate::Network),
+/// [`Table`](crate::Table) and mirror are dropped instead, the node stops without notifying its peers, which treat it
+/// as failed.
 ///
 /// The main methods are:
 ///
@@ -176,34 +171,6 @@ impl NetDb {
     /// The address to which the node's sockets are bound.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.listen
-    }
-
-    /// Attaches to a network and starts replicating its tables. Fails if the node is attached already, even
-    /// from an earlier run: attachments survive restarts.
-    pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
-        let name = Name::new(network)?;
-        let wanted = name.clone();
-        self.change(move |node, now| node.attach(now, &wanted)).await?;
-        Ok(Network::new(self.clone(), name))
-    }
-
-    /// Returns the handle of a network, and attaches to the network first if necessary. Use this if you don't care
-    /// whether the node was attached before.
-    pub async fn ensure_attached(&self, network: &str) -> Result<Network, AttachError> {
-        match self.attach(network).await {
-            Err(AttachError::Refused(netdb_core::node::AttachError::Attached(name))) => {
-                Ok(Network::new(self.clone(), name))
-            }
-            other => other,
-        }
-    }
-
-    /// The handle of a network, if this node is attached to it.
-    pub async fn network(&self, network: &str) -> Result<Option<Network>, Stopped> {
-        let Ok(name) = Name::new(network) else { return Ok(None) };
-        let wanted = name.clone();
-        let attached = self.call(move |driver| driver.is_attached(&wanted)).await?;
-        Ok(attached.then(|| Network::new(self.clone(), name)))
     }
 
     /// The networks to which this node is attached, including the cluster network.

@@ -13,10 +13,7 @@ use netdb_core::{
 use netdb_gossip_core::identity::{Name, NodeId};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{
-    db::{NetDb, Stopped},
-    driver::QueryError,
-};
+use crate::{db::NetDb, driver::QueryError, reply::Stopped};
 
 /// Timeout for one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);

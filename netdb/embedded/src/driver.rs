@@ -9,6 +9,7 @@ mod acks;
 mod address;
 mod backlog;
 mod bulk;
+mod command;
 mod expiry;
 mod finish;
 mod incoming;
@@ -31,10 +32,11 @@ use tokio::{
 
 pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
+pub(crate) use self::command::{COMMAND_QUEUE_CAPACITY, Command, Stop};
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
 pub(crate) use self::replica::ReplicaState;
 pub(crate) use self::requests::{Precondition, WriteRequest};
-pub use self::watches::MAX_WATCHES;
+pub(crate) use self::topics::IncomingRequest;
 use self::{
     acks::CommitWaiters,
     backlog::{Backlogs, MinRtts},
@@ -44,13 +46,18 @@ use self::{
     topics::Topics,
     watches::Watches,
 };
+pub use self::{
+    replica::PeerError,
+    requests::WriteError,
+    synced::SyncError,
+    topics::{AskError, MAX_TOPICS, ServeError},
+    watches::MAX_WATCHES,
+};
 use crate::{
     address::{ADDRESS_CHECK_INTERVAL, AddressMonitor},
     clock::Clock,
-    command::{Command, Stop},
     disk::{Disk, TransactionOutcome},
     joiners::JoinerQuestion,
-    requests::IncomingRequest,
     state_dir::StateLock,
 };
 

@@ -3,7 +3,7 @@
 use netdb_core::node::NodeEvent;
 use tokio::sync::broadcast;
 
-use crate::db::Stopped;
+use crate::reply::Stopped;
 
 /// Number of events buffered for a slow subscriber. Older events are dropped and reported as
 /// [`EventsError::Missed`].

@@ -14,10 +14,7 @@ use netdb_gossip_core::identity::{Name, NodeId};
 use rand::seq::IteratorRandom;
 use tokio::time::{sleep, timeout};
 
-use crate::{
-    db::{NetDb, Stopped},
-    entropy,
-};
+use crate::{db::NetDb, entropy, reply::Stopped};
 
 /// How long a stopping in-memory node waits in total for peers to confirm its writes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);

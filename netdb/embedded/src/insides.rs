@@ -4,9 +4,9 @@ use netdb_core::node::Insides as NodeInsides;
 use netdb_gossip_core::packet::Drops;
 
 use crate::{
-    command::COMMAND_QUEUE_CAPACITY,
-    db::{NetDb, Stopped},
-    driver::{Driver, MAX_COMMIT_WAITERS, MAX_QUERIES, MAX_WATCHES},
+    db::NetDb,
+    driver::{COMMAND_QUEUE_CAPACITY, Driver, MAX_COMMIT_WAITERS, MAX_QUERIES, MAX_WATCHES},
+    reply::Stopped,
 };
 
 /// The internal state of a node.

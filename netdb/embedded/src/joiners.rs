@@ -6,11 +6,7 @@ use netdb_gossip::{JoinRefusal, Refusal};
 use netdb_gossip_core::identity::NodeId;
 use tokio::sync::mpsc;
 
-use crate::{
-    command::Reply,
-    db::{NetDb, Stopped},
-    requests::MAX_UNTAKEN,
-};
+use crate::reply::Reply;
 
 /// The prefix that distinguishes an application request from a join request. It encodes two empty strings and one more
 /// byte. Join requests and lookups of a replaced node never start this way, so older releases reject the request as
@@ -21,7 +17,7 @@ type Answer = Reply<Result<Vec<u8>, JoinRefusal>>;
 
 /// A receiver of requests from joining nodes. Once it is dropped, new requests are rejected.
 #[derive(Debug)]
-pub struct JoinerQuestions(mpsc::Receiver<JoinerQuestion>);
+pub struct JoinerQuestions(pub(crate) mpsc::Receiver<JoinerQuestion>);
 
 /// A request from a node that has proven its identity and a valid token. If the request is dropped, the
 /// joiner gets an error.
@@ -55,17 +51,6 @@ impl JoinerQuestion {
     pub fn answer(self, body: Vec<u8>) {
         // Ignore a send error, which means that the joining node has disconnected.
         let _ = self.answer.send(Ok(body));
-    }
-}
-
-impl NetDb {
-    /// Starts receiving the requests that joining nodes send with [`Joiner::ask`](crate::Joiner::ask).
-    /// Replaces any previous receiver.
-    #[doc(hidden)]
-    pub async fn serve_joiners(&self) -> Result<JoinerQuestions, Stopped> {
-        let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
-        self.call(move |driver| driver.joiners = Some(sender)).await?;
-        Ok(JoinerQuestions(queue))
     }
 }
 

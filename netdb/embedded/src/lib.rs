@@ -96,7 +96,6 @@ mod address;
 mod authority;
 mod catch_up;
 mod clock;
-mod command;
 mod config;
 mod db;
 pub mod diagnostics;
@@ -120,6 +119,7 @@ mod open;
 mod open_or_join;
 mod rejoin;
 mod replica;
+mod reply;
 mod requests;
 mod state_dir;
 mod storage;
@@ -161,23 +161,23 @@ pub use crate::{
     config::{Config, ConfigError, DEFAULT_PORT},
     db::{
         AdvertiseError, ChangeError, KnownNetworks, MAX_PAGE, NetDb, NetworkRow, Never, StopError,
-        Stopped,
     },
     disk::{StorageState, StorageStats},
-    driver::MAX_WATCHES,
+    driver::{AskError, MAX_TOPICS, MAX_WATCHES, PeerError, ServeError, SyncError, WriteError},
     events::{Events, EventsError},
-    health::{HealthProblem, PeerError},
+    health::HealthProblem,
     info::{Info, Queues, Stats},
     init::InitError,
     join::{Attempts, JoinError, Joined},
-    network::{AttachError, Network, SyncError},
+    network::{AttachError, Network},
     open::OpenError,
     open_or_join::{OpenOrInitError, OpenOrJoinError},
     replica::ReplicaError,
-    requests::{AskError, MAX_TOPICS, MAX_UNTAKEN, Request, Requests, ServeError},
+    reply::Stopped,
+    requests::{MAX_UNTAKEN, Request, Requests},
     state_dir::StateDirError,
     storage::StorageError,
-    table::{RowError, Table, TtlError, WriteError},
+    table::{RowError, Table, TtlError},
     watch::{Watch, WatchError},
 };
 

@@ -7,13 +7,14 @@ use std::{collections::BTreeMap, hash::Hasher};
 
 use futures_util::StreamExt;
 use netdb_gossip_core::identity::NodeId;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use siphasher::sip::SipHasher24;
 use tokio::sync::watch;
 
 use crate::{
-    db::{NetDb, Stopped},
-    typed::{DecodeError, TypedEvent, TypedRow, TypedWatch},
+    db::NetDb,
+    reply::Stopped,
+    typed::{DecodeError, TypedEvent, TypedRow, TypedTable, TypedWatch},
     watch::WatchError,
 };
 
@@ -55,6 +56,17 @@ type DecodedChange<T> = (TypedRow<T>, Option<Result<T, DecodeError>>);
 pub struct Mirror<T> {
     db: NetDb,
     rows: watch::Receiver<Rows<T>>,
+}
+
+impl<T: Serialize + DeserializeOwned> TypedTable<T> {
+    /// Returns a [`Mirror`] that contains the rows which this node has now, and follows all later changes. To start with
+    /// the peers' rows, call [`Network::wait_synced`](crate::Network::wait_synced) first.
+    pub async fn mirror(&self) -> Result<Mirror<T>, WatchError>
+    where
+        T: Clone + Send + Sync + 'static,
+    {
+        Mirror::start(self.raw().db.clone(), self.watch().await?).await
+    }
 }
 
 impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Mirror<T> {
@@ -116,7 +128,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Mirror<T> {
     }
 
     /// Loads the existing rows, and starts the task that applies later changes.
-    pub(crate) async fn start(db: NetDb, mut events: TypedWatch<T>) -> Result<Self, WatchError> {
+    async fn start(db: NetDb, mut events: TypedWatch<T>) -> Result<Self, WatchError> {
         let mut rows = Rows::new();
         while let Some(change) = decode(events.next().await.ok_or(Stopped)?) {
             apply(&mut rows, change);

@@ -9,7 +9,9 @@ use netdb_core::{
 use netdb_gossip_core::identity::{Name, NameError, NodeId};
 
 use crate::{
-    db::{ChangeError, NetDb, Stopped},
+    db::{ChangeError, NetDb},
+    driver::SyncError,
+    reply::Stopped,
     storage::StorageError,
     table::Table,
 };
@@ -41,17 +43,6 @@ impl From<ChangeError<Refused>> for AttachError {
     }
 }
 
-/// An error from [`Network::wait_synced`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SyncError {
-    /// The node is not attached, or was detached meanwhile.
-    #[error("this host is not attached to network {0}")]
-    NotAttached(Name),
-    /// The node was stopped.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
 /// A handle to a network. The node was attached when the handle was created, but may have detached since.
 #[derive(Clone, Debug)]
 pub struct Network {
@@ -59,8 +50,38 @@ pub struct Network {
     name: Name,
 }
 
+impl NetDb {
+    /// Attaches to a network and starts replicating its tables. Fails if the node is attached already, even
+    /// from an earlier run: attachments survive restarts.
+    pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
+        let name = Name::new(network)?;
+        let wanted = name.clone();
+        self.change(move |node, now| node.attach(now, &wanted)).await?;
+        Ok(Network::new(self.clone(), name))
+    }
+
+    /// Returns the handle of a network, and attaches to the network first if necessary. Use this if you don't care
+    /// whether the node was attached before.
+    pub async fn ensure_attached(&self, network: &str) -> Result<Network, AttachError> {
+        match self.attach(network).await {
+            Err(AttachError::Refused(Refused::Attached(name))) => {
+                Ok(Network::new(self.clone(), name))
+            }
+            other => other,
+        }
+    }
+
+    /// The handle of a network, if this node is attached to it.
+    pub async fn network(&self, network: &str) -> Result<Option<Network>, Stopped> {
+        let Ok(name) = Name::new(network) else { return Ok(None) };
+        let wanted = name.clone();
+        let attached = self.call(move |driver| driver.is_attached(&wanted)).await?;
+        Ok(attached.then(|| Network::new(self.clone(), name)))
+    }
+}
+
 impl Network {
-    pub(crate) fn new(db: NetDb, name: Name) -> Self {
+    fn new(db: NetDb, name: Name) -> Self {
         Self { db, name }
     }
 

@@ -18,11 +18,10 @@ use tokio::{
 use crate::{
     address::{AddressMonitor, initial_address},
     clock::Clock,
-    command::COMMAND_QUEUE_CAPACITY,
     config::{Config, ConfigError},
     db::{NetDb, Shared},
     disk::{Disk, TransactionOutcome},
-    driver::{Driver, DriverParts, ReplicaState},
+    driver::{COMMAND_QUEUE_CAPACITY, Driver, DriverParts, ReplicaState},
     entropy,
     events::EVENT_QUEUE_CAPACITY,
     identity_file,

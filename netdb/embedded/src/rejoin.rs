@@ -10,8 +10,9 @@ use netdb_gossip_core::{identity::NodeId, token::Token};
 
 use crate::{
     clock::wall,
-    db::{NetDb, Stopped},
+    db::NetDb,
     join::{JoinError, ask, request_from_application},
+    reply::Stopped,
 };
 
 /// Why a member failed to rejoin its cluster.

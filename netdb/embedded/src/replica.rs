@@ -5,6 +5,7 @@
 
 mod discovery;
 mod peer;
+mod volume;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -21,12 +22,12 @@ use crate::{
     JoinAttemptError,
     clock::wall,
     config::{Config, DEFAULT_PORT, is_in_memory},
-    db::{NetDb, Stopped},
+    db::NetDb,
     driver::{Driver, ReplicaState},
     entropy,
     join::{Attempts, JoinError, adopt, find_identity, run_blocking, write_state},
     open::{OpenError, State, check_listen_address, load_state},
-    state_dir::volume,
+    reply::Stopped,
 };
 
 /// The minimum length of the shared secret, in bytes. It must resist brute force, because one captured packet is enough

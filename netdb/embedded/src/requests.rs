@@ -1,64 +1,23 @@
 //! Request-response messaging between two nodes, for decisions that one specific node has to make.
 
-use netdb_core::node::{RequestError, RequestFailure};
-use netdb_gossip_core::identity::{Name, NameError, NodeId};
+use netdb_gossip_core::identity::{Name, NodeId};
 use tokio::sync::mpsc;
 
-use crate::db::{NetDb, Stopped};
+use crate::{
+    db::NetDb,
+    driver::{AskError, IncomingRequest, ServeError},
+    joiners::JoinerQuestions,
+    reply::Stopped,
+};
 
 /// Maximum number of unread requests of one topic; additional ones are refused.
 pub const MAX_UNTAKEN: usize = 64;
-/// Maximum number of topics served by a node.
-pub const MAX_TOPICS: usize = 64;
-
-/// Why a request failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AskError {
-    /// The topic is not a valid name. Nothing was sent.
-    #[error("invalid topic name: {0}")]
-    Topic(#[from] NameError),
-    /// The request was not sent.
-    #[error(transparent)]
-    NotSent(#[from] RequestError),
-    /// The request was sent, and may have been handled.
-    #[error(transparent)]
-    Unanswered(#[from] RequestFailure),
-    /// This node was stopped.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
-/// Why a handler could not be registered for a topic.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ServeError {
-    /// The topic is not a valid name.
-    #[error("invalid topic name: {0}")]
-    Topic(#[from] NameError),
-    /// The topic already has a handler.
-    #[error("topic {0} already has a handler")]
-    Served(Name),
-    /// [`MAX_TOPICS`] is reached.
-    #[error("the limit of {MAX_TOPICS} topics has been reached")]
-    TooMany,
-    /// The node was stopped.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// Incoming requests of one topic. Once this is dropped, further requests are refused.
 #[derive(Debug)]
 pub struct Requests {
     db: NetDb,
     queue: mpsc::Receiver<IncomingRequest>,
-}
-
-/// A request as received from the driver.
-#[derive(Debug)]
-pub(crate) struct IncomingRequest {
-    pub(crate) from: NodeId,
-    pub(crate) id: u64,
-    pub(crate) body: Vec<u8>,
-    pub(crate) private: bool,
 }
 
 /// An incoming request. If it is dropped, the other side waits until its timeout.
@@ -146,5 +105,16 @@ impl NetDb {
         let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
         self.call(move |driver| driver.serve(topic, sender)).await??;
         Ok(Requests { db: self.clone(), queue })
+    }
+}
+
+impl NetDb {
+    /// Starts receiving the requests that joining nodes send with [`Joiner::ask`](crate::Joiner::ask).
+    /// Replaces any previous receiver.
+    #[doc(hidden)]
+    pub async fn serve_joiners(&self) -> Result<JoinerQuestions, Stopped> {
+        let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
+        self.call(move |driver| driver.joiners = Some(sender)).await?;
+        Ok(JoinerQuestions(queue))
     }
 }

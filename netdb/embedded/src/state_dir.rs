@@ -4,8 +4,6 @@
 //! key that [evicts nodes](crate::authority). This module must never overwrite anything, nor delete a
 //! member's state. An unexpected file causes an error that names the file and explains how to recover.
 
-pub(crate) mod volume;
-
 use std::{
     fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError},
     io::{self, ErrorKind, Read},
@@ -16,15 +14,15 @@ use std::{
 use netdb_gossip_core::identity::ClusterId;
 use nix::unistd::{AccessFlags, access, geteuid};
 
-const IDENTITY_FILE: &str = "identity";
-const STORE_FILE: &str = "netdb.redb";
+pub(crate) const IDENTITY_FILE: &str = "identity";
+pub(crate) const STORE_FILE: &str = "netdb.redb";
 const AUTHORITY_FILE: &str = "authority";
 /// Temporary name of a new database file, which is renamed to [`STORE_FILE`] once it is complete and on disk.
 const NEW_STORE_FILE: &str = "netdb.redb.new";
 const LOCK_FILE: &str = "lock";
 
-const DIR_MODE: u32 = 0o700;
-const FILE_MODE: u32 = 0o600;
+pub(crate) const DIR_MODE: u32 = 0o700;
+pub(crate) const FILE_MODE: u32 = 0o600;
 /// The permission bits of group and others.
 const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
@@ -285,7 +283,11 @@ pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create_new(true).mode(FILE_MODE).open(path)
 }
 
-fn check_private(path: &Path, found: &Metadata, wanted: u32) -> Result<(), StateDirError> {
+pub(crate) fn check_private(
+    path: &Path,
+    found: &Metadata,
+    wanted: u32,
+) -> Result<(), StateDirError> {
     let (owner, us) = (found.uid(), geteuid().as_raw());
     if owner != us {
         return Err(StateDirError::NotOwner { path: path.to_owned(), owner, us });

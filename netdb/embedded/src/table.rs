@@ -13,38 +13,14 @@ use netdb_core::{
 use netdb_gossip_core::identity::Name;
 
 use crate::{
-    db::{NetDb, Stopped},
-    driver::{Precondition, WriteRequest, WriterId},
-    storage::StorageError,
+    db::NetDb,
+    driver::{Precondition, WriteError, WriteRequest, WriterId},
+    reply::Stopped,
     watch::{Watch, WatchError},
 };
 
 /// Page size for [`Table::get`]. A key has one row per owner, and most keys fit in one page.
 const GET_PAGE_SIZE: usize = 64;
-
-/// Why a write was not acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteError {
-    /// The node rejected the write. Nothing changed.
-    #[error(transparent)]
-    Refused(#[from] Refused),
-    /// The disk is failing, and a `Cluster` row has to be stored; nothing changed. Write again when
-    /// [`NetDb::info`] reports healthy storage.
-    #[error("the write was rejected because the disk is not writable: {0}")]
-    Storage(StorageError),
-    /// The write was made and peers may have it, but the disk failed before it was stored. The node
-    /// keeps trying; writing it again does no harm.
-    #[error("the write was applied, but is not saved to disk yet: {error}")]
-    NotDurable {
-        /// The receipt of the applied write.
-        receipt: Receipt,
-        /// The disk's error.
-        error: StorageError,
-    },
-    /// The node was stopped, possibly after making the write.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
 
 /// Why a conditional or typed write was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

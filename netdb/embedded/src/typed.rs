@@ -21,8 +21,7 @@ use netdb_gossip_core::identity::NodeId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    db::Stopped,
-    mirror::Mirror,
+    reply::Stopped,
     table::{RowError, Table, TtlError},
     watch::{Watch, WatchError},
 };
@@ -156,15 +155,6 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
         Ok(TypedWatch { raw: self.raw.watch_prefix(prefix).await?, value_type: PhantomData })
     }
 
-    /// Returns a [`Mirror`] that contains the rows which this node has now, and follows all later changes. To start with
-    /// the peers' rows, call [`Network::wait_synced`](crate::Network::wait_synced) first.
-    pub async fn mirror(&self) -> Result<Mirror<T>, WatchError>
-    where
-        T: Clone + Send + Sync + 'static,
-    {
-        Mirror::start(self.raw.db.clone(), self.watch().await?).await
-    }
-
     fn new(raw: Table) -> Self {
         Self { raw, value_type: PhantomData }
     }
@@ -229,7 +219,7 @@ impl<T: DeserializeOwned> TypedRow<T> {
     }
 }
 
-/// A row's value is not JSON of the expected type, or its key in a [`Mirror`] is not UTF-8.
+/// A row's value is not JSON of the expected type, or its key in a [`Mirror`](crate::Mirror) is not UTF-8.
 ///
 /// The message is a single line of bounded length.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

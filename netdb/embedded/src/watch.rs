@@ -9,7 +9,7 @@ use futures_util::{Stream, StreamExt};
 use netdb_core::{node::WatchId, view::Event};
 use tokio::sync::mpsc;
 
-use crate::db::Stopped;
+use crate::reply::Stopped;
 
 /// Why a watch was not opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -7,8 +7,8 @@ use std::{collections::BTreeSet, time::Duration};
 use netdb_core::node::{Farewell, MemberState};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Driver, Input};
-use crate::{command::Stop, disk::TransactionOutcome};
+use super::{Driver, Input, Stop};
+use crate::disk::TransactionOutcome;
 
 /// How long to wait for peers to acknowledge the shutdown announcement.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);

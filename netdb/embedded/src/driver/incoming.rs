@@ -8,7 +8,7 @@ use netdb_gossip_core::{identity::PublicIdentity, token::TokenId};
 use zeroize::Zeroizing;
 
 use super::Driver;
-use crate::{command::Reply, joiners, storage::StorageError};
+use crate::{joiners, reply::Reply, storage::StorageError};
 
 impl Driver {
     pub(super) fn handle_incoming(&mut self, incoming: Incoming) {

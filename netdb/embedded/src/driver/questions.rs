@@ -8,7 +8,7 @@ use netdb_core::wire::inspect::{Answer, Question};
 use netdb_gossip_core::identity::NodeId;
 
 use super::Driver;
-use crate::command::Reply;
+use crate::reply::Reply;
 
 /// Maximum number of outstanding queries. Additional queries are rejected.
 pub(crate) const MAX_QUERIES: usize = 64;

@@ -1,13 +1,58 @@
 //! The additional state of a node that was opened as a [replica](crate::NetDb::open_replica).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use netdb_core::node::MemberState;
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::{Name, NetworkInfo, PeerError};
+use crate::{Name, NetworkInfo};
+
+/// Why an entry of a replica's peer list was not reached. The replica keeps retrying.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PeerError {
+    /// The lookup failed with this message from the resolver.
+    #[error("{0}; check that the peer is running, and in Kubernetes use a headless service's name")]
+    Lookup(String),
+    /// The TCP port is closed.
+    #[error(
+        "nothing is listening at {0}; check that the replica is running and that the port is correct"
+    )]
+    NotRunning(SocketAddr),
+    /// The TCP connection timed out, or there is no route.
+    #[error("failed to connect to {0} ({1}); check that the host is up and allows TCP and UDP")]
+    Unreachable(SocketAddr, std::io::ErrorKind),
+    /// The peer accepts this replica over TCP, but doesn't become a live member.
+    #[error(
+        "{addr} answers TCP, but not UDP at its advertised address {advertised}; allow or publish the UDP \
+         port on both replicas, and set `advertise` behind a port mapping"
+    )]
+    NoUdp {
+        /// The address from the peer list.
+        addr: SocketAddr,
+        /// The address at which the peer expects packets.
+        advertised: SocketAddr,
+    },
+    /// This replica listens at this loopback or IPv4 address, but the peer is remote or has only IPv6.
+    #[error("this replica listens at {0}, which the peer can't reach; set `listen` to [::]:{port}", port = .0.port())]
+    ListenAddress(SocketAddr),
+    /// The peer has a different secret.
+    #[error("{0} belongs to another cluster; check that all replicas have the same secret")]
+    OtherSecret(SocketAddr),
+    /// The program at this address is not a running replica.
+    #[error(
+        "{0} does not accept replicas; it is stopping, or was not started with the shared secret"
+    )]
+    NotAReplica(SocketAddr),
+    /// Any other failure, with its message.
+    #[error("{0}")]
+    Other(String),
+}
 
 pub(crate) struct ReplicaState {
     /// The token derived from the shared secret. It is accepted in addition to the cluster's join token.

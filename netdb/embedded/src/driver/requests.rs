@@ -13,14 +13,40 @@ use netdb_core::{
 use netdb_gossip_core::{identity::Name, time::Now};
 use tokio::sync::mpsc;
 
-use super::{Driver, WriterId};
+use super::{Driver, SyncError, WriterId};
 use crate::{
-    command::Reply, info::Queues, network::SyncError, storage::StorageError, table::WriteError,
+    info::Queues,
+    reply::{Reply, Stopped},
+    storage::StorageError,
 };
 
 /// The maximum number of writes that are deferred while the node stores a new generation number on disk. Additional
 /// writes are rejected.
 const MAX_DEFERRED_WRITES: usize = 1024;
+
+/// Why a write was not acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WriteError {
+    /// The node rejected the write. Nothing changed.
+    #[error(transparent)]
+    Refused(#[from] Refused),
+    /// The disk is failing, and a `Cluster` row has to be stored; nothing changed. Write again when
+    /// [`NetDb::info`](crate::NetDb::info) reports healthy storage.
+    #[error("the write was rejected because the disk is not writable: {0}")]
+    Storage(StorageError),
+    /// The write was made and peers may have it, but the disk failed before it was stored. The node
+    /// keeps trying; writing it again does no harm.
+    #[error("the write was applied, but is not saved to disk yet: {error}")]
+    NotDurable {
+        /// The receipt of the applied write.
+        receipt: Receipt,
+        /// The disk's error.
+        error: StorageError,
+    },
+    /// The node was stopped, possibly after making the write.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
 
 /// A caller's write that has not been applied yet.
 pub(crate) struct WriteRequest {

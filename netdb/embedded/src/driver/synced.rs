@@ -5,7 +5,18 @@ use std::collections::BTreeMap;
 
 use netdb_gossip_core::identity::Name;
 
-use crate::{command::Reply, network::SyncError};
+use crate::reply::{Reply, Stopped};
+
+/// An error from [`Network::wait_synced`](crate::Network::wait_synced).
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SyncError {
+    /// The node is not attached, or was detached meanwhile.
+    #[error("this host is not attached to network {0}")]
+    NotAttached(Name),
+    /// The node was stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
 
 type Waiter = Reply<Result<(), SyncError>>;
 

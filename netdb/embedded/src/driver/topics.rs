@@ -5,15 +5,58 @@
 
 use std::collections::BTreeMap;
 
-use netdb_core::node::RequestFailure;
-use netdb_gossip_core::identity::{Name, NodeId};
+use netdb_core::node::{RequestError, RequestFailure};
+use netdb_gossip_core::identity::{Name, NameError, NodeId};
 use tokio::sync::mpsc;
 
 use super::Driver;
-use crate::{
-    command::Reply,
-    requests::{AskError, IncomingRequest, MAX_TOPICS, ServeError},
-};
+use crate::reply::{Reply, Stopped};
+
+/// Maximum number of topics served by a node.
+pub const MAX_TOPICS: usize = 64;
+
+/// Why a request failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AskError {
+    /// The topic is not a valid name. Nothing was sent.
+    #[error("invalid topic name: {0}")]
+    Topic(#[from] NameError),
+    /// The request was not sent.
+    #[error(transparent)]
+    NotSent(#[from] RequestError),
+    /// The request was sent, and may have been handled.
+    #[error(transparent)]
+    Unanswered(#[from] RequestFailure),
+    /// This node was stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// Why a handler could not be registered for a topic.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ServeError {
+    /// The topic is not a valid name.
+    #[error("invalid topic name: {0}")]
+    Topic(#[from] NameError),
+    /// The topic already has a handler.
+    #[error("topic {0} already has a handler")]
+    Served(Name),
+    /// [`MAX_TOPICS`] is reached.
+    #[error("the limit of {MAX_TOPICS} topics has been reached")]
+    TooMany,
+    /// The node was stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// A request that is queued for the handler of its topic.
+#[derive(Debug)]
+pub(crate) struct IncomingRequest {
+    pub(crate) from: NodeId,
+    pub(crate) id: u64,
+    pub(crate) body: Vec<u8>,
+    pub(crate) private: bool,
+}
 
 type ResponseReply = Reply<Result<Vec<u8>, AskError>>;
 

@@ -30,10 +30,11 @@ use crate::{
     JoinAttemptError,
     catch_up::CATCH_UP_INTERVAL,
     clock::wall,
-    db::{NetDb, Shared, Stopped},
-    driver::Driver,
+    db::{NetDb, Shared},
+    driver::{Driver, PeerError},
     entropy,
-    health::{PeerError, is_live},
+    health::is_live,
+    reply::Stopped,
 };
 
 /// The delay after the first attempt to contact a peer. It doubles with each attempt.

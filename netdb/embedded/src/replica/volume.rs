@@ -12,16 +12,19 @@ use std::{
 
 use nix::{libc::O_NOFOLLOW, unistd::geteuid};
 
-use super::{
-    DIR_MODE, FILE_MODE, IDENTITY_FILE, STORE_FILE, StateDir, StateDirError, check_private,
+use super::ReplicaError;
+use crate::{
+    join::JoinError,
+    state_dir::{
+        DIR_MODE, FILE_MODE, IDENTITY_FILE, STORE_FILE, StateDir, StateDirError, check_private,
+    },
 };
-use crate::{JoinError, ReplicaError};
 
 /// The directory that holds the state if the configured directory is not private.
 const SUBDIRECTORY: &str = "netdb";
 
 /// Returns the directory for the state, which is `volume` or its subdirectory, and makes existing state private.
-pub(crate) fn prepare(volume: &Path) -> Result<PathBuf, ReplicaError> {
+pub(super) fn prepare(volume: &Path) -> Result<PathBuf, ReplicaError> {
     let nested = volume.join(SUBDIRECTORY);
     let is_shared = volume.is_dir() && StateDir::find(volume).is_err();
     // Existing state takes precedence, so that a replica keeps its ID when the volume's mode changes.

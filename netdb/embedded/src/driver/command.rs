@@ -1,17 +1,14 @@
-//! Commands from handles to the task that owns the node, and their replies.
+//! Commands from handles to the task that owns the node.
 //!
 //! Handles never access the node directly. Each command runs on the node's task.
 
 use netdb_core::node::Farewell;
-use tokio::sync::oneshot;
 
-use crate::{driver::Driver, storage::StorageError};
+use super::Driver;
+use crate::{reply::Reply, storage::StorageError};
 
 /// Maximum number of commands queued for the task; further callers wait.
 pub(crate) const COMMAND_QUEUE_CAPACITY: usize = 1024;
-
-/// Receives the result of a command. Sending fails if the caller has gone away, which is ignored.
-pub(crate) type Reply<T> = oneshot::Sender<T>;
 
 /// A closure that runs on the node's task, and must therefore return quickly.
 pub(crate) type Call = Box<dyn FnOnce(&mut Driver) + Send>;
