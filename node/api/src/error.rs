@@ -5,8 +5,6 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::networks::Resource;
-
 /// The body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ErrorBody {
@@ -101,6 +99,23 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
+}
+
+/// A type of resource that networks compete for. Later releases may add types.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Resource {
+    /// A network name.
+    Name,
+    /// A DNS name. Network names that differ only in case have the same DNS name.
+    DnsName,
+    /// A VXLAN network identifier.
+    Vni,
+    /// A subnet.
+    Subnet,
+    /// A type added by a newer release of netnode.
+    #[serde(other)]
+    Unknown,
 }
 
 #[cfg(test)]

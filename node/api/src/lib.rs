@@ -42,6 +42,7 @@ pub mod http;
 pub mod ipam;
 pub mod keys;
 pub mod lb;
+mod member;
 pub mod metrics;
 pub mod naming;
 pub mod networks;

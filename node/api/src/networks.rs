@@ -9,6 +9,7 @@ use netnode_values::{Driver, Scope};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use crate::error::Resource;
 use crate::{endpoints::Endpoint, ipam::SpaceUsage, node::Who};
 
 /// The label of networks and services that were created through Docker, and are removed when no host uses them.
@@ -185,23 +186,6 @@ pub struct NetworkConflict {
     pub claim: String,
     /// The ID of the older network.
     pub with: String,
-}
-
-/// A type of resource that networks compete for. Later releases may add types.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum Resource {
-    /// A network name.
-    Name,
-    /// A DNS name. Network names that differ only in case have the same DNS name.
-    DnsName,
-    /// A VXLAN network identifier.
-    Vni,
-    /// A subnet.
-    Subnet,
-    /// A type added by a newer release of netnode.
-    #[serde(other)]
-    Unknown,
 }
 
 /// A network with its address usage and its endpoints on this host.

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use crate::member::{MemberState, Who};
+
 /// A summary of this host and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Status {
@@ -39,37 +41,6 @@ pub struct Status {
     pub upgrade: Option<super::upgrade::Upgrade>,
 }
 
-/// The state of a host, as seen from this host.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
-)]
-#[serde(rename_all = "snake_case")]
-// The text form.
-#[derive(strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
-pub enum MemberState {
-    /// The host is responding.
-    Alive,
-    /// The host has stopped responding but has not been marked as failed yet.
-    Suspect,
-    /// The host announced that netnode is restarting.
-    Restarting,
-    /// The host did not respond within the failure timeout.
-    Failed,
-    /// The host has left the cluster.
-    Left,
-    /// A state added by a newer release of netnode.
-    #[serde(other)]
-    Unknown,
-}
-
-impl MemberState {
-    /// The state as displayed to users.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 /// A host in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
@@ -98,15 +69,6 @@ pub struct Member {
     /// If the host is down after an orderly shutdown, the time of that shutdown in microseconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shut_down_us: Option<u64>,
-}
-
-/// The ID and name of a host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Who {
-    /// The host ID, in hexadecimal.
-    pub id: String,
-    /// The name of the host, if known.
-    pub name: Option<String>,
 }
 
 /// The gossip scopes in the cluster. A scope is a set of tables that is replicated to the hosts attached to it.

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::node::Who;
+use crate::member::Who;
 
 /// The WireGuard status of the cluster, as seen from this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
