@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use clap::FromArgMatches;
+use clap::{CommandFactory, FromArgMatches};
 use netnode_api::client::Client;
 
 use args::{Args, Command, table::Table};
@@ -53,7 +53,7 @@ pub async fn run_with_version(
     version: &'static str,
     io: &mut Io<'_>,
 ) -> u8 {
-    let command = help::groups::command().version(version);
+    let command = help::groups::with_groups(Args::command()).version(version);
     let matches = command.try_get_matches_from(args::join_prefer_local_value(args));
     let args = match matches.and_then(|matches| Args::from_arg_matches(&matches)) {
         Ok(args) => args,

@@ -79,7 +79,7 @@ async fn every_command_has_a_manual_page_with_its_options_and_examples() {
     let (code, out, err) = run_line(&format!("netdbctl man {}", to.display())).await;
     assert_eq!((code, err.as_str()), (exit::OK, ""));
     assert!(out.contains(to.to_str().unwrap()));
-    let expected = pages(&<Args as clap::CommandFactory>::command(), "netdbctl");
+    let expected = pages(&<Args as CommandFactory>::command(), "netdbctl");
     assert_eq!(std::fs::read_dir(&to).unwrap().count(), expected.len());
     for page in expected {
         let text = std::fs::read_to_string(to.join(&page)).unwrap();

@@ -2,9 +2,7 @@
 //!
 //! Only the help template changes. No command is hidden, so man pages and completions stay complete.
 
-use clap::{Command, CommandFactory};
-
-use crate::args::Args;
+use clap::Command;
 
 /// The commands under each heading, by their preferred name.
 const GROUPS: [(&str, &[&str]); 6] = [
@@ -19,9 +17,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Replicated database (advanced)", &["table", "scope", "diff", "complete", "debug"]),
 ];
 
-/// The command line of `netdbctl`, with grouped help.
-pub(crate) fn command() -> Command {
-    let command = Args::command();
+/// Adds the grouped help to the command line of `netdbctl`.
+pub(crate) fn with_groups(command: Command) -> Command {
     let style = command.get_styles().get_header();
     let groups = GROUPS.map(|(heading, names)| {
         let lines: String = names.iter().filter_map(|name| line(&command, name)).collect();
@@ -44,11 +41,14 @@ fn line(parent: &Command, preferred_name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::args::Args;
 
     #[test]
     fn every_command_is_in_exactly_one_group() {
-        let command = command();
+        let command = with_groups(Args::command());
         let names = GROUPS.iter().flat_map(|(_, names)| *names);
         let mut grouped: Vec<_> =
             names.map(|name| command.find_subcommand(name).unwrap().get_name()).collect();
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_help_lists_old_command_names_as_aliases_and_fits_80_columns() {
-        let help = command().term_width(80).render_help().to_string();
+        let help = with_groups(Args::command()).term_width(80).render_help().to_string();
         for part in ["Common commands:\n  status ", "hosts, members", "host, node", "--socket"] {
             assert!(help.contains(part), "{part}: {help}");
         }
