@@ -35,7 +35,6 @@
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::indexing_slicing))]
 
 pub mod broken;
-pub mod check;
 pub mod figures;
 pub mod ledger;
 pub mod packets;
@@ -48,3 +47,5 @@ pub mod seed;
 pub mod suite;
 pub mod trace;
 pub mod world;
+
+pub use world::check;

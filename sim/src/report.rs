@@ -10,11 +10,10 @@ use serde::Serialize;
 
 use crate::{
     broken::{Broken, Outcome},
-    check::bounds::quiet_limit,
     figures::{Figures, Summary},
     scenario::Scenario,
     trace::Reader,
-    world::{Options, World},
+    world::{Options, World, check::bounds::quiet_limit},
 };
 
 /// The time allowed for the cluster to converge after the scenario.

@@ -3,6 +3,7 @@
 //! [`Fabric`] decides what reaches which node, and when. This module calls the node, carries out its
 //! outputs and shows them to the checks. [`script`] has the functions that scenarios are written with.
 
+pub mod check;
 pub mod clock;
 pub mod content;
 pub mod cuts;
@@ -50,7 +51,13 @@ use netdb_gossip_core::{
 };
 
 pub(crate) use self::wait::LARGE_WORLD_HOSTS;
-use self::{fabric::Fabric, ipam::Ipam, machine::Delivery, wiretap::Wiretap};
+use self::{
+    check::{Check, Verdict, numbers::Numbers, replay::View},
+    fabric::Fabric,
+    ipam::Ipam,
+    machine::Delivery,
+    wiretap::Wiretap,
+};
 pub use self::{
     faults::{Disk, Stop},
     host::Host,
@@ -63,7 +70,6 @@ pub use self::{
 };
 use crate::{
     broken::{Broken, Outcome},
-    check::{self, Check, Verdict, numbers::Numbers, replay::View},
     figures::Figures,
     ledger::Ledger,
     seed::Draws,

@@ -7,9 +7,8 @@ use netnode_plan::numbers::ring::{Requested, Space};
 use super::Scenario;
 use crate::{
     broken::Outcome,
-    check::numbers::Numbers,
     seed::MILLION,
-    world::{Disk, Options, Stop, World},
+    world::{Disk, Options, Stop, World, check::numbers::Numbers},
 };
 
 pub(super) const CHURN: Scenario = Scenario {

@@ -8,9 +8,8 @@ use netnode_plan::numbers::ring::Requested;
 use super::{Scenario, addresses, untuned};
 use crate::{
     broken::Outcome,
-    check::numbers::NAME,
     seed::MILLION,
-    world::{Disk, Stop, World},
+    world::{Disk, Stop, World, check::numbers::NAME},
 };
 
 pub(super) const SCENARIO: Scenario = Scenario {

@@ -24,9 +24,11 @@ use super::{
 };
 use crate::{
     broken::Outcome,
-    check::{Check, Verdict},
     seed::MILLION,
-    world::{Disk, Options, Sabotage, Stop, Table, World},
+    world::{
+        Disk, Options, Sabotage, Stop, Table, World,
+        check::{Check, Verdict},
+    },
 };
 
 pub(super) const SCENARIO: Scenario = Scenario {

@@ -275,7 +275,7 @@ impl Hosts {
         world.running().into_iter().any(|host| {
             let out = self.endpoints_on(host).values().all(|local| local.published);
             !out || self.moved_endpoints(world, host).is_ok_and(|moved| !moved.is_empty())
-        }) || crate::check::convergence::difference(world).is_some()
+        }) || crate::world::check::convergence::difference(world).is_some()
     }
 
     /// Checks that every endpoint is on some host, and that all hosts of the network forward its packets

@@ -62,7 +62,7 @@ fn check_row_visible(world: &World, hosts: &[usize], row: &netdb_core::entry::Ro
     match hosts.iter().find(|host| !world.rows_of(**host, &network).contains_key(row)) {
         None => Ok(()),
         Some(host) => {
-            let key = crate::check::replay::key_words(&row.key);
+            let key = crate::world::check::replay::key_words(&row.key);
             Err(world.broken("restart without events", format!("n{host} does not show {key}")))
         }
     }

@@ -25,8 +25,8 @@ use netnode_plan::{
     records::{LOST, NetworkId},
 };
 
-use super::{Sabotage, World, rare};
-use crate::{broken::Outcome, check::numbers::Numbers};
+use super::{Sabotage, World, check::numbers::Numbers, rare};
+use crate::broken::Outcome;
 
 /// The subnet that addresses are allocated from.
 const SPACE: SpaceId = SpaceId::Subnet(NetworkId([1; 16]), 0);
@@ -354,7 +354,7 @@ impl World {
             Err(_) if wanted == Requested::Any => numbers.check_refusal(me, ring),
             Err(_) => Ok(()),
         };
-        verdict.map_err(|what| self.broken(crate::check::numbers::NAME, format!("n{host}: {what}")))
+        verdict.map_err(|what| self.broken(super::check::numbers::NAME, format!("n{host}: {what}")))
     }
 }
 

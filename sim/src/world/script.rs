@@ -18,8 +18,8 @@ use netdb_gossip_core::{
 };
 use netnode_plan::numbers::allocator::Role;
 
-use super::{Protocol, World};
-use crate::{broken::Outcome, check::replay::View, ledger::Issued};
+use super::{Protocol, World, check::replay::View};
+use crate::{broken::Outcome, ledger::Issued};
 
 /// The invariant name that is reported when the scenario's own code fails, rather than a check.
 pub const SCRIPT: &str = "script";
@@ -389,7 +389,7 @@ impl World {
             (Some(_), true) | (None, false) => Ok(()),
             (Some(entry), false) => Err(self.broken(
                 "nothing deleted returns",
-                format!("n{host} shows {}", crate::check::replay::show(&entry)),
+                format!("n{host} shows {}", super::check::replay::show(&entry)),
             )),
             (None, true) => {
                 Err(self

@@ -16,8 +16,7 @@ use netdb_gossip_core::{
     time::Time,
 };
 
-use super::{Host, Options, Sabotage, Sightings, World};
-use crate::check::replay::View;
+use super::{Host, Options, Sabotage, Sightings, World, check::replay::View};
 
 /// The maximum number of hosts that are described when an invariant breaks.
 const MAX_HOSTS: usize = 30;

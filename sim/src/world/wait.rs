@@ -5,8 +5,8 @@ use std::{cell::Cell, collections::BTreeSet, time::Duration};
 use netdb_core::entry::RowKey;
 use netdb_gossip_core::identity::Name;
 
-use super::{Host, Probe, Table, Want, World};
-use crate::{broken::Outcome, check::convergence::difference};
+use super::{Host, Probe, Table, Want, World, check::convergence::difference};
+use crate::broken::Outcome;
 
 /// How often to poll a condition whose change triggers no event.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -178,7 +178,7 @@ impl World {
         let now = self.now();
         for probe in std::mem::take(&mut self.probes) {
             if let Some(host) = probe.missing.first() {
-                let key = crate::check::replay::key_words(&probe.row.key);
+                let key = super::check::replay::key_words(&probe.row.key);
                 let (count, want) = (probe.missing.len(), &probe.want);
                 let what = format!(
                     "after {within:?} {count} hosts don't see {key} as {want:?}, n{host} first"

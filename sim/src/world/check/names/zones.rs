@@ -12,7 +12,7 @@ use netnode_plan::{
     tables::RowChange,
 };
 
-use crate::check::rows::{Endpoint, Rows, change};
+use crate::world::check::rows::{Endpoint, Rows, change};
 
 /// The network name that the simulated DNS queries use for every network.
 const NETWORK_LABEL: &str = "net";
