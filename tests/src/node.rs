@@ -29,8 +29,6 @@ use crate::{
 
 /// The prefix of netnode's environment variables. Nodes must not inherit the developer's settings.
 const ENV_PREFIX: &str = "NETNODE_";
-/// The variable that `tests/vm/run` sets in its emulated machine.
-pub(crate) const EMULATED_ENV: &str = "NETDB_EMULATED";
 /// The service manager's notification variables, which nodes must not inherit from the test process.
 const SERVICE_MANAGER_ENV: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
 /// The number of log lines that are shown after a failure.

@@ -5,14 +5,15 @@ use std::{env, thread, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::node::EMULATED_ENV;
-
 /// The default timeout. The value is generous, because load on the machine must not fail a test, and only a
 /// failing test waits this long.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval between two checks of a condition.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The variable that `tests/vm/run` sets in its emulated machine.
+const EMULATED_ENV: &str = "NETDB_EMULATED";
 
 /// The timeout for waits and for requests to a daemon. It is longer on an emulated machine, where a container engine
 /// takes minutes to start, as does netnode's first start, which makes the kernel run `modprobe` 150 times.
