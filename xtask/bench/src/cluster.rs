@@ -26,7 +26,7 @@ use super::{
     stages::{
         Stage, {self},
     },
-    table,
+    table::{self, Run},
     testbed::{Measured, Testbed, progress},
 };
 
@@ -78,13 +78,6 @@ pub(crate) struct Options {
     /// namespace
     #[arg(long, hide = true, num_args = 3, value_names = ["FILE", "SECONDS", "PLACE"])]
     inside: Vec<String>,
-}
-
-/// The measured and simulated results at one loss rate.
-pub(crate) struct Run {
-    pub(crate) loss: u8,
-    pub(crate) measured: Measured,
-    pub(crate) simulations: Simulations,
 }
 
 pub(super) fn run(options: &Options) -> Result<ExitCode> {

@@ -10,15 +10,22 @@ use xtask::figures::{
 
 use super::{
     anchors::{Anchor, NETWORKDB, nearest},
-    cluster::Run,
     figure::{Figure, Summary, Target},
-    simulated::DELAY_MS,
+    simulated::{DELAY_MS, Simulations},
+    testbed::Measured,
 };
 
 /// The number of nodes that the targets are for.
 const TARGET_NODES: usize = 25;
 /// The largest factor by which a real and a simulated result may differ and still count as agreeing.
 const AGREES_WITHIN: f64 = 2.0;
+
+/// The measured and simulated results at one loss rate.
+pub(crate) struct Run {
+    pub(crate) loss: u8,
+    pub(crate) measured: Measured,
+    pub(crate) simulations: Simulations,
+}
 
 /// A measured figure, and what it is compared with.
 struct Row {
@@ -166,7 +173,6 @@ fn float(value: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{simulated::Simulations, testbed::Measured};
 
     fn runs() -> [Run; 1] {
         let mut measured = Measured::default();
