@@ -4,8 +4,6 @@
 //! The binaries generate their own manual pages, shell completions and configuration file, so these files always match
 //! the code. When packaging for another architecture, a native build of the same source generates them.
 
-mod arch;
-
 use std::{
     env,
     fs::{self, File},
@@ -19,10 +17,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use netdb_tests::{binaries::Binaries, image};
 
-pub(crate) use self::arch::Arch;
 use crate::{
-    interrupt::unless_interrupted,
-    lanes,
+    arch::Arch,
     shell::{Shell, cargo, root, target_dir, works},
     tools,
 };
@@ -59,10 +55,10 @@ pub(crate) struct Options {
     /// Test this package instead of building one: install, use, upgrade and remove it on a temporary Debian
     /// system (needs root)
     #[arg(long = "try", value_name = "PACKAGE", conflicts_with = "dev")]
-    package: Option<PathBuf>,
+    pub(crate) package: Option<PathBuf>,
     /// With --try: install this older package first, and upgrade from it
     #[arg(long, value_name = "PACKAGE", requires = "package")]
-    from: Option<PathBuf>,
+    pub(crate) from: Option<PathBuf>,
     /// Build only the image and manifest for Kubernetes, from the programs in this directory
     #[arg(long, value_name = "DIR", conflicts_with_all = ["dev", "package"])]
     image_from: Option<PathBuf>,
@@ -70,14 +66,6 @@ pub(crate) struct Options {
 
 /// Builds the packages, and prints their paths.
 pub(crate) fn run(options: &Options) -> Result<ExitCode> {
-    if let Some(package) = &options.package {
-        let tried = async {
-            lanes::package::try_out(package, options.from.as_deref())
-                .await
-                .map(|()| ExitCode::SUCCESS)
-        };
-        return unless_interrupted(tried, || println!("Interrupted: nothing is left of it."));
-    }
     if let Some(programs) = &options.image_from {
         for file in kubernetes(programs)? {
             println!("{}", file.display());

@@ -2,10 +2,12 @@
 //!
 //! A failed test must never stop the lanes after it, and a skipped lane must never look like a passed one.
 
+pub(crate) mod api;
 mod arm64;
 mod checks;
 mod debian;
 mod firewalls;
+pub(crate) mod fuzz;
 pub(crate) mod inputs;
 mod library;
 mod newest;
@@ -16,6 +18,7 @@ pub(crate) mod prebuild;
 mod quick;
 mod record;
 mod simulator;
+pub(crate) mod soak;
 mod suites;
 mod times;
 mod twin;
@@ -33,11 +36,7 @@ use clap::Args;
 use netdb_tests::skips::LEFT_TO_VM;
 
 use self::{inputs::Input, prebuild::Prebuild, record::Record, times::CpuTimes};
-use crate::{
-    api, fuzz,
-    shell::{Shell, root, target_dir},
-    soak,
-};
+use crate::shell::{Shell, root, target_dir};
 
 /// Every lane, in the order in which they run.
 const ALL: &[Lane] = &[

@@ -3,18 +3,16 @@
 //! xtask runs other programs and reports their results. No shipped program may depend on it at run time.
 
 mod advisories;
-mod api;
+mod arch;
 mod demo;
 pub mod dist;
 pub mod figures;
-mod fuzz;
 pub mod interrupt;
 pub mod lanes;
 pub mod netns;
 mod parallel;
 pub mod process;
 pub mod shell;
-mod soak;
 mod targets;
 pub mod tools;
 
@@ -22,7 +20,7 @@ use std::{ffi::OsString, os::unix::process::CommandExt, process::ExitCode, time:
 
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
-use lanes::Size;
+use lanes::{Size, api, fuzz, package, soak};
 use shell::{Shell, target_dir};
 
 #[derive(Parser)]
@@ -66,6 +64,9 @@ enum Command {
 pub fn run() -> Result<ExitCode> {
     match Cli::parse().command {
         Command::Demo(options) => demo::run(&options),
+        Command::Dist(dist::Options { package: Some(file), from, .. }) => {
+            package::try_file(&file, from.as_deref())
+        }
         Command::Dist(options) => dist::run(&options),
         Command::Bench { arguments } => bench(&arguments),
         Command::Api(options) => api::run(&options),

@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::unistd::geteuid;
 
 use crate::{
-    dist::Arch,
+    arch::Arch,
     shell::{Shell, cargo, output, root, target_dir, works},
 };
 

@@ -10,7 +10,8 @@ use nix::unistd::geteuid;
 
 use super::{Lane, Size, Verdict, inputs};
 use crate::{
-    dist::{self, Arch},
+    arch::Arch,
+    dist,
     shell::Shell,
     tools::{self, debian_root},
 };

@@ -4,9 +4,9 @@ use std::{fs, process::Command, time::Duration};
 
 use netdb_tests::markdown::code_blocks;
 
-use super::{Lane, Size, Verdict, inputs, prebuild::checks_dir};
+use super::{Lane, Size, Verdict, fuzz, inputs, prebuild::checks_dir};
 use crate::{
-    advisories, fuzz,
+    advisories,
     shell::{cargo, root, target_dir},
     tools,
 };

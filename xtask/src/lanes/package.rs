@@ -6,7 +6,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::Path,
-    process::{Command, Stdio},
+    process::{Command, ExitCode, Stdio},
     time::Duration,
 };
 
@@ -16,7 +16,9 @@ use nix::unistd::geteuid;
 
 use super::{Lane, Size, Verdict, debian::Debian, inputs, upgrade};
 use crate::{
-    dist::{self, Arch},
+    arch::Arch,
+    dist,
+    interrupt::unless_interrupted,
     shell::{Shell, root, xtask_path},
     tools,
 };
@@ -203,8 +205,14 @@ fn check_contents(list: &str) -> Result<()> {
     Ok(())
 }
 
+/// Runs `cargo xtask dist --try`.
+pub(crate) fn try_file(package: &Path, old: Option<&Path>) -> Result<ExitCode> {
+    let tried = async { try_out(package, old).await.map(|()| ExitCode::SUCCESS) };
+    unless_interrupted(tried, || println!("Interrupted: nothing is left of it."))
+}
+
 /// Runs the whole test on a Debian booted for it. Without an `old` package, `package` replaces itself.
-pub(crate) async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
+async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     let Format { list, install, reinstall, remove, purge, plugins, extension } =
         if package.extension() == Some(RPM.extension.as_ref()) { RPM } else { DEB };
     let debian = Debian::boot().await?;

@@ -25,11 +25,8 @@ use netdb_tests::{
 };
 use rand_chacha::{ChaCha8Rng, rand_core::SeedableRng};
 
-use crate::{
-    interrupt::unless_interrupted,
-    lanes::{Lane, Size, Verdict, inputs},
-    shell::Shell,
-};
+use super::{Lane, Size, Verdict, inputs};
+use crate::{interrupt::unless_interrupted, shell::Shell};
 use faults::Faults;
 use model::Model;
 use vitals::Vitals;

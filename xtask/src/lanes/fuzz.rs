@@ -15,8 +15,8 @@ use std::{
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
+use super::{Lane, Size, Verdict, inputs, refuse_unknown};
 use crate::{
-    lanes::{Lane, Size, Verdict, inputs, refuse_unknown},
     parallel,
     shell::{Shell, cargo, root, target_dir},
     tools,

@@ -18,10 +18,8 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{
-    lanes::{Lane, Size, Verdict, inputs, prebuild::checks_dir, upgrade::LATEST_RELEASE},
-    shell::{Shell, cargo, output, root},
-};
+use super::{Lane, Size, Verdict, inputs, prebuild::checks_dir, upgrade::LATEST_RELEASE};
+use crate::shell::{Shell, cargo, output, root};
 
 /// The CI lane that checks the documentation and the public API.
 pub(crate) const LANE: Lane = Lane {
