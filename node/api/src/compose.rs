@@ -31,8 +31,35 @@ pub struct Participation {
     pub services: BTreeMap<String, String>,
     /// The IDs of the cluster networks that the host's Docker has for the project.
     pub networks: BTreeSet<String>,
-    /// The services that may keep separate data on several hosts.
+    /// The services that may keep separate data on several hosts. An entry `SERVICE@TIME` gives the time of the last
+    /// `promote` or `allow-copies`, in microseconds since the Unix epoch. The host with the latest time decides.
     pub allowed_copies: BTreeSet<String>,
+}
+
+/// The outcome of the last `promote` or `allow-copies` for a service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Choice {
+    /// The time of the command in microseconds since the Unix epoch, or 0 if it is unknown.
+    pub at_us: i64,
+    /// Whether the service's names lead to all its hosts.
+    pub allows_copies: bool,
+}
+
+impl Participation {
+    /// The choice that this row records. The time is an entry of `allowed_copies`, because release 0.4.0 would drop a
+    /// new field. Its commands change the other entry in all rows, and so take effect too.
+    pub fn choice(&self, service: &str) -> Choice {
+        let times = self.allowed_copies.iter().filter_map(|it| it.split_once('@'));
+        let at_us = times.filter(|it| it.0 == service).find_map(|it| it.1.parse().ok());
+        Choice { at_us: at_us.unwrap_or(0), allows_copies: self.allowed_copies.contains(service) }
+    }
+
+    /// Records a choice.
+    pub fn set_choice(&mut self, service: &str, Choice { at_us, allows_copies }: Choice) {
+        self.allowed_copies.retain(|it| it.split('@').next() != Some(service));
+        self.allowed_copies.insert(format!("{service}@{at_us}"));
+        self.allowed_copies.extend(allows_copies.then(|| service.to_owned()));
+    }
 }
 
 impl HostRow for Participation {
@@ -102,6 +129,9 @@ pub struct Projects {
     pub instances: Vec<OnHost<Instance>>,
     /// The names of the hosts whose release predates `netdbctl compose`.
     pub outdated_hosts: Vec<String>,
+    /// Whether a host's release ignores the times in `allowed_copies`.
+    #[serde(default)]
+    pub has_older_hosts: bool,
 }
 
 impl Projects {
@@ -170,8 +200,15 @@ impl Projects {
     }
 
     fn allows_copies(&self, of: &Instance) -> bool {
-        let mut all = self.participants.iter().map(|it| &it.record);
-        all.any(|it| it.project == of.project && it.allowed_copies.contains(&of.service))
+        self.choice(&of.project, &of.service).allows_copies
+    }
+
+    /// The latest choice for a service. Without times, copies are allowed if any host allows them. Two rows with the
+    /// same time differ only if release 0.4.0 has changed one, and then the safer choice wins.
+    pub fn choice(&self, project: &str, service: &str) -> Choice {
+        let rows = self.participants.iter().filter(|it| it.record.project == project);
+        let choices = rows.map(|it| it.record.choice(service));
+        choices.max_by_key(|it| (it.at_us, it.allows_copies == (it.at_us == 0))).unwrap_or_default()
     }
 
     /// Each copy of a service, paired with the instance that has the service's names.

@@ -6,10 +6,10 @@ use serde::de::DeserializeOwned;
 
 use super::tables::cluster_table;
 
-/// Leaves `outdated_hosts` empty, because only `netdbctl` needs it.
+/// Omits the facts about other hosts' releases, because only `netdbctl` needs them.
 pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
     let (participants, instances) = (records(db).await?, records(db).await?);
-    let mut all = Projects { participants, instances, outdated_hosts: Vec::new() };
+    let mut all = Projects { participants, instances, ..Projects::default() };
     all.restore_originals();
     Ok(all)
 }

@@ -18,9 +18,13 @@ impl Client {
 
     /// Stores a record about the host with the ID `node`.
     pub async fn store<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
-        let value =
-            serde_json::to_vec(record).map_err(|it| ClientError::NotUnderstood(it.to_string()))?;
-        self.set_host_row(T::TABLE, &record.subject(), node, Some(value)).await
+        self.set_host_row(T::TABLE, &record.subject(), node, Some(encode(record)?)).await
+    }
+
+    /// Like [`Self::store`], but does nothing if the record has been deleted in the meantime.
+    pub async fn replace<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
+        let key = (T::TABLE, &*record.subject(), node);
+        self.write_host_row(key, Operation::Update, Some(encode(record)?)).await
     }
 
     /// Deletes a record about the host with the ID `node`, if it exists.
@@ -36,19 +40,35 @@ impl Client {
         node: &str,
         value: Option<Vec<u8>>,
     ) -> Result<(), ClientError> {
+        let operation = if value.is_some() { Operation::Upsert } else { Operation::Delete };
+        self.write_host_row((table, subject, node), operation, value).await
+    }
+
+    async fn write_host_row(
+        &self,
+        (table, subject, node): (&str, &str, &str),
+        operation: Operation,
+        value: Option<Vec<u8>>,
+    ) -> Result<(), ClientError> {
         let write = Write {
             network: "_cluster".to_owned(),
             table: table.to_owned(),
             lifetime: Lifetime::Cluster,
-            operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
+            operation,
             key: Payload(format!("{subject}/{node}").into_bytes()),
             value: value.map(Payload),
         };
         match self.write(&write).await {
-            Err(ClientError::Refused(it)) if it.code == Code::NotFound && write.value.is_none() => {
+            Err(ClientError::Refused(it))
+                if it.code == Code::NotFound && operation != Operation::Upsert =>
+            {
                 Ok(())
             }
             written => written.map(drop),
         }
     }
+}
+
+fn encode(record: &impl HostRow) -> Result<Vec<u8>, ClientError> {
+    serde_json::to_vec(record).map_err(|it| ClientError::NotUnderstood(it.to_string()))
 }
