@@ -113,7 +113,29 @@ pub struct Policy {
     pub gaps: Vec<String>,
 }
 
+/// Where the rules of a [`Policy`] were set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Origin {
+    /// `netdbctl policy`.
+    Command,
+    /// The network option `isolate`.
+    Isolate,
+    /// A container's label.
+    Label,
+}
+
 impl Policy {
+    /// The origin, unless it is unknown to this release.
+    pub fn origin(&self) -> Option<Origin> {
+        self.origin.parse().ok()
+    }
+
+    /// Whether the rules belong to the network instead of a container, and so don't move with the container.
+    pub fn belongs_to_network(&self) -> bool {
+        self.origin() != Some(Origin::Label)
+    }
+
     /// The status of rules that are enforced and have no known way around them.
     pub const ENFORCED: &str = "enforced";
     /// The status of rules whose enforcement can't be confirmed, because a host has not reported its containers.

@@ -5,7 +5,8 @@
 //! | --- | --- | --- |
 //! | [`records`] | row formats | |
 //! | [`numbers`] | allocation of addresses, subnets and VNIs | `records` |
-//! | [`tables`] | decoded networks, services and endpoints | `numbers` |
+//! | [`stored_rules`] | which rules from `netdbctl policy` apply to a network | `records` |
+//! | [`tables`] | decoded networks, services and endpoints | `numbers`, `stored_rules` |
 //! | [`access`] | network policies | `tables` |
 //! | [`wireguard`] | paths between hosts behind NAT | |
 //! | [`devices`] | tunnel addresses of laptops and phones | `records` |
@@ -27,6 +28,7 @@ mod multi_map;
 pub mod numbers;
 pub mod records;
 mod small_map;
+pub mod stored_rules;
 pub mod tables;
 pub mod wireguard;
 

@@ -49,6 +49,7 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (records::ROUTES, &[record::<records::RoutesRecord>]),
     (records::POLICY_RULES, &[rule_key]),
     (records::KEPT_RULES, &[rule_key, |row| text("network", row)]),
+    (records::REMOVED_RULES, &[rule_key, |row| text("network", row)]),
     (records::FEATURES, &[host_key, |row| Some(json!({ "newest": row.value.first()? }))]),
     (records::LOST, &[host_key, |row| text("name", row)]),
     (records::DEPARTING, &[]),

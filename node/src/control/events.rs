@@ -214,3 +214,15 @@ fn is_faulty(endpoint: &Endpoint) -> bool {
     let works = matches!(endpoint.state, EndpointState::Ready | EndpointState::Pending(_));
     !works || !endpoint.degraded.is_empty()
 }
+
+/// Records an event whenever another program has removed the host's rules. Runs until the node stops.
+pub(super) async fn record_flushes(control: Arc<Control>) -> Option<()> {
+    let mut snapshots = control.endpoints.watch();
+    loop {
+        let before = snapshots.borrow().flushes;
+        snapshots.wait_for(|it| it.flushes != before).await.map(drop).ok()?;
+        let what =
+            "rules were removed by another program, as by `nft flush ruleset`, and were restored";
+        control.record_event((Kind::Cluster, "firewall", None), Action::Other, what).await;
+    }
+}

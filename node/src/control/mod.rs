@@ -153,12 +153,7 @@ impl Control {
         tasks::stateless("the conflict repair", self, |it| {
             clashes::repair(it.endpoints.clone(), it.services.clone(), it.journal.clone())
         });
-        tasks::stateless(
-            "the restore of policy rules",
-            self,
-            policies::lasting::restore_kept_rules,
-        );
-        tasks::stateless("the firewall event recorder", self, policies::lasting::record_flushes);
+        tasks::stateless("the firewall event recorder", self, events::record_flushes);
         tasks::stateless("the event journal", &self.journal, Journal::save_continuously);
         tasks::job(
             "the startup check",

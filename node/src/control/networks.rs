@@ -32,7 +32,10 @@ use super::{
     problem::{ApiError, JsonBody, invalid, starting_problem, write_problem},
 };
 use crate::{
-    cluster::{compat::hosts_without, projects},
+    cluster::{
+        compat::{has_older_hosts, hosts_without},
+        projects,
+    },
     networks::{NetworkError, api::network, scopes::JoinScopeError},
     observe::journal::is_docker_request,
 };
@@ -57,6 +60,7 @@ pub(super) async fn projects(
     if !is_docker_request() {
         let outdated = hosts_without(&control.db, Feature::ComposeProjects).await?;
         all.outdated_hosts = outdated.iter().map(|(_, name)| name.to_string()).collect();
+        all.has_older_hosts = has_older_hosts(&control.db, Feature::OrderedCommands).await?;
     }
     Ok(Json(all))
 }
@@ -98,7 +102,10 @@ pub(super) async fn create(
     };
     let subject = (Kind::Network, listed.record.name.as_str(), None);
     control.record_event(subject, Action::Created, "created").await;
-    control.record_restored(subject.1, control.networks.catalog().rules(id).count()).await;
+    if let count @ 1.. = control.networks.catalog().rules(id).count() {
+        let what = format!("got the policy rules of the previous network with its name ({count})");
+        control.record_network_event(subject.1, &what).await;
+    }
     Ok(Json(network(id, &listed)))
 }
 

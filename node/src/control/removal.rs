@@ -12,7 +12,11 @@ use netnode_api::{
     hosts::{Action, Kind},
     networks::RemoveNetwork,
 };
-use netnode_plan::{devices::original_id, tables::catalog::Scope};
+use netnode_plan::{
+    devices::original_id,
+    stored_rules::{Reach, StoredRules},
+    tables::catalog::Scope,
+};
 
 use super::{
     Control,
@@ -33,9 +37,11 @@ pub(super) async fn remove(
         }
         Err(error) => return Err(error.into()),
     };
+    // The plugin keeps the devices when it replaces a network, which it does because the user has changed the settings.
+    let is_automatic = is_docker_request() && !keep_devices;
     // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
     // host may start or stop in between.
-    let mut away = control.networks.unreachable_users(id, &listed).await?;
+    let mut away = control.networks.unreachable_users(id, &listed, is_automatic).await?;
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         let message = format!("cannot remove network {name}: it still has devices");
         let hint =
@@ -54,20 +60,25 @@ pub(super) async fn remove(
         let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
-    away.extend(control.networks.unreachable_users(id, &listed).await?);
+    away.extend(control.networks.unreachable_users(id, &listed, is_automatic).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();
     if !away.is_empty() && !force {
         return Err(maybe_in_use_error(&name, &away).into());
     }
-    let kept = if is_docker_request() {
-        control.networks.keep_rules(id, listed.record.name.as_str()).await?
-    } else {
-        control.networks.remove_kept_rules(listed.record.name.as_str(), |_| true).await?;
-        0
-    };
+    let rules: BTreeSet<_> = control.networks.catalog().rules(id).cloned().collect();
+    let before = control.networks.stored_rules();
     control.networks.remove(&id.to_string()).await?;
+    // The rules go last, so that an interruption never leaves the network without them.
+    if !is_docker_request() && !rules.is_empty() {
+        let name = &listed.record.name;
+        control
+            .networks
+            .change_rules(|_, it| before.remove(name, &rules, Reach::Known, it))
+            .await?;
+        control.networks.change_rules(StoredRules::repairs).await?;
+    }
     let what = match away.as_slice() {
-        [] if kept > 0 => {
+        [] if is_docker_request() && !rules.is_empty() => {
             "removed; its policy rules are kept for the next network with its name".to_owned()
         }
         [] => "removed".to_owned(),
@@ -80,11 +91,11 @@ pub(super) async fn remove(
 
 /// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.
 async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
-    let removed = control.networks.remove_kept_rules(name, |_| true).await?;
-    if removed {
-        control.record_network_event(name, "had its kept policy rules removed").await;
-    }
-    Ok(removed)
+    let mut kept = control.networks.stored_rules().kept().into_iter();
+    let Some((name, rules)) = kept.find(|(it, _)| it.as_str() == name) else { return Ok(false) };
+    control.networks.remove_rules(&name, &rules, Reach::Known).await?;
+    control.record_network_event(name.as_str(), "had its kept policy rules removed").await;
+    Ok(true)
 }
 
 /// The error for a network that still has endpoints on these nodes.

@@ -236,7 +236,12 @@ impl Endpoints {
         let catalog = self.networks.catalog();
         for &id in networks {
             let Some(listed) = catalog.get(id) else { continue };
-            if self.networks.unreachable_users(id, listed).await.is_ok_and(|it| !it.is_empty()) {
+            if self
+                .networks
+                .unreachable_users(id, listed, false)
+                .await
+                .is_ok_and(|it| !it.is_empty())
+            {
                 return true;
             }
         }

@@ -224,11 +224,14 @@ impl Networks {
             self.ipam.create_space(SpaceId::Subnet(id, index), &what, space).await?;
             reserved.created_spaces = index + 1;
         }
-        // Restore the policy rules of a removed network with this name first, so that no host ever sees the new network
-        // without them.
-        self.copy_kept_rules(id, &record).await?;
+        if record.supports_policies() {
+            self.change_rules(|stored, _| stored.before_creation(id, &record.name)).await?;
+        }
         self.table.create(id.0, records::encode(&record)).await?;
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
+        if let Err(error) = self.change_rules(|it, context| it.after_creation(id, context)).await {
+            tracing::info!(%error, "failed to delete redundant rows of policy rules");
+        }
         self.wait_for_shares(id, &record).await?;
         Ok(record)
     }

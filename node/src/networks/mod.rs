@@ -9,7 +9,7 @@
 //! | `pools` | the pools from which subnets are allocated by default |
 //! | `routes` | host routes that new subnets should avoid |
 //! | `local` | persisting host-local networks |
-//! | `removed` | the names of removed networks |
+//! | `names_file` | saving the names of networks for their policy rules |
 //! | `renumber` | resolving clashes after a partition |
 //! | `rules` | storing policy rules |
 //! | `spaces` | listing subnets and pools for usage reports |
@@ -19,8 +19,8 @@ pub(crate) mod api;
 mod claims;
 mod create;
 mod local;
+mod names_file;
 mod pools;
-pub(crate) mod removed;
 mod renumber;
 mod routes;
 mod rules;
@@ -42,7 +42,7 @@ use netnode_plan::{
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{KEPT_RULES, NETWORKS, NetworkId, NetworkRecord, POLICY_RULES, Pools, ROUTES},
+    records::{NETWORKS, NetworkId, NetworkRecord, Pools, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{HostNets, OwnLan, overlap},
@@ -61,9 +61,9 @@ use crate::{
 pub(crate) use create::NetworkError;
 use local::LocalNetworks;
 pub(crate) use local::check_file;
+use names_file::NamesFile;
 pub(crate) use pools::PoolSettings;
 use pools::PoolsWatch;
-use removed::RemovedNames;
 pub(crate) use rules::AddRulesError;
 pub(crate) use spaces::NamedSpace;
 use tables::Tables;
@@ -76,10 +76,8 @@ const NAME_CLAIMS_TOPIC: &str = "network-names";
 pub(crate) struct Networks {
     db: NetDb,
     table: Table,
-    rules: Table,
-    /// The table that preserves the policy rules of networks that Docker has removed, for the next network with the
-    /// same name.
-    kept: Table,
+    /// Held from reading the rows of policy rules until the resulting writes are visible.
+    rule_changes: Arc<Mutex<()>>,
     ipam: Ipam,
     pools: PoolsWatch,
     /// The routes that each host has published.
@@ -90,7 +88,7 @@ pub(crate) struct Networks {
     names: NameClaims,
     numbers: NameClaims<Claim>,
     tables: Tables,
-    removed: RemovedNames,
+    names_file: Arc<NamesFile>,
 }
 
 impl Networks {
@@ -103,7 +101,6 @@ impl Networks {
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
-        let rules = network.table(POLICY_RULES, Lifetime::Cluster)?;
         tasks::stateless("the feature advertiser", db, compat::advertise);
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
         let pools = pools::start(&network, &ipam, founding, settings.into()).await?;
@@ -119,17 +116,17 @@ impl Networks {
         );
         let local = LocalNetworks::load(&settings.state_dir)?;
         let local_pools = pools::local(db.id())?;
-        let removed = RemovedNames::load(&settings.state_dir);
-        let tables = Tables::start(db, &ipam, pools.clone(), local.all(), removed.clone()).await?;
+        let names_file = Arc::new(NamesFile::new(&settings.state_dir));
+        let tables =
+            Tables::start(db, &ipam, pools.clone(), local.all(), names_file.load()).await?;
         let (local, catalog) = (Arc::new(Mutex::new(local)), &tables.catalog);
         let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;
         let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
         let db = db.clone();
-        Ok(Self {
+        let networks = Self {
             db,
             table,
-            rules,
-            kept: network.table(KEPT_RULES, Lifetime::Cluster)?,
+            rule_changes: Arc::default(),
             ipam,
             pools,
             host_routes,
@@ -138,8 +135,10 @@ impl Networks {
             names,
             numbers,
             tables,
-            removed,
-        })
+            names_file,
+        };
+        tasks::stateless("the repair of policy rules", &networks, Self::repair_rules);
+        Ok(networks)
     }
 
     /// The decoded snapshots of the replicated tables.
@@ -178,7 +177,7 @@ impl Networks {
 
     /// The last known name of a network that has left the catalog.
     pub(crate) fn name_of_removed(&self, network: NetworkId) -> Option<Name> {
-        self.removed.name(network)
+        self.stored_rules().name_of_removed(network).cloned()
     }
 
     /// Finds a network by name, ID or ID prefix.
@@ -253,13 +252,14 @@ impl Networks {
         Ok((named, census))
     }
 
-    /// Removes a host-local or cluster-wide network by name, ID or ID prefix.
+    /// Removes a host-local or cluster-wide network by name, ID or ID prefix. Its policy rules are kept.
     pub(crate) async fn remove(&self, text: &str) -> Result<NetworkId, NetworkError> {
         let (id, listed) = self.find(text)?;
         if listed.scope == Scope::Local {
             self.change_local(id, move |local| local.set(id, None).map(|()| None)).await??;
             return Ok(id);
         }
+        self.change_rules(|stored, _| stored.before_removal(id)).await?;
         match self.table.delete(id.0).await {
             // A concurrent request has removed the network.
             Err(WriteError::Refused(WriteRefused::NotFound)) => {
@@ -273,7 +273,7 @@ impl Networks {
         for (space, _) in listed.record.spaces(id) {
             self.ipam.close(space, true).await?;
         }
-        self.remove_rules(&self.catalog().rules(id).cloned().collect()).await?;
+        self.change_rules(|stored, _| stored.after_removal(id)).await?;
         Ok(id)
     }
 

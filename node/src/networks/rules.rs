@@ -1,20 +1,33 @@
-//! Stores the policy rules that commands add to a network.
-//!
-//! When Docker removes a network, as in `docker compose down`, its rules are *kept* under its name. They are copied to
-//! the ID of the next network with that name, where every release that has policies finds them.
+//! Writes the rows of the policy rules that commands add to a network. `netnode_plan::stored_rules` decides what to
+//! write.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
-use netdb::{Stopped, Watch, WriteError};
+use netdb::{Name, Stopped, WriteError};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
-    records::{NetworkId, NetworkRecord, StoredRule},
-    tables::catalog::Scope,
+    records::{Feature, NetworkId, StoredRule},
+    stored_rules::{Batches, Context, Reach, StoredRules, Write},
 };
+use netnode_runtime::fallbacks::Fallback;
+use tokio::time::{sleep, timeout};
 
 use super::Networks;
-use crate::cluster::tables::delete_if_present;
+use crate::cluster::{
+    clock, compat,
+    tables::{cluster_table, delete_if_present},
+};
 
+const REPAIR: Fallback =
+    Fallback::retried(Cause::Network, "update the policy rules for older releases");
+/// The delay before a repair, and the average time between the repairs of two hosts. They only save writes: the host that
+/// is making a change usually finishes it, and otherwise one host's repair reaches the others before their turn.
+const REPAIR_DELAY: Duration = Duration::from_millis(500);
+const REPAIR_SPACING: Duration = Duration::from_millis(20);
+/// The interval between repairs while no rule or network changes. A write may have failed, or the last older host may
+/// have been upgraded.
+const REPAIR_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of stored policy rules for one network. Concurrent requests are checked independently, so together
 /// they can exceed it.
 const MAX_RULES: usize = 1024;
@@ -39,10 +52,15 @@ pub(crate) enum AddRulesError {
 }
 
 impl Networks {
-    /// Adds rules to a network, and returns when they are in the catalog. Adds nothing if a limit is exceeded.
+    /// The rows of policy rules, as this node sees them now.
+    pub(crate) fn stored_rules(&self) -> Arc<StoredRules> {
+        self.tables.rules.borrow().clone()
+    }
+
+    /// Adds rules to the network `name`, and returns when they are in the catalog. Adds nothing if a limit is exceeded.
     pub(crate) async fn add_rules(
         &self,
-        network: NetworkId,
+        (network, name): (NetworkId, &Name),
         rules: &BTreeSet<StoredRule>,
     ) -> Result<(), AddRulesError> {
         if rules.iter().any(|it| it.subject.len() + it.rule.len() > MAX_RULE_LEN) {
@@ -52,133 +70,63 @@ impl Networks {
         if others + rules.len() > MAX_RULES {
             return Err(AddRulesError::TooMany);
         }
-        // Concurrent writes share a commit. Otherwise each rule would cause a plan of all rules.
-        try_join_all(rules.iter().map(|rule| self.rules.upsert(rule.key(), ""))).await?;
-        self.tables.latest().await?;
-        Ok(())
+        Ok(self.change_rules(|stored, context| stored.add(name, rules, context)).await?)
     }
 
-    /// Removes rules, and returns when they have left the catalog.
+    /// Removes rules from the network `name`, and returns when they have left the catalog.
     pub(crate) async fn remove_rules(
         &self,
+        name: &Name,
         rules: &BTreeSet<StoredRule>,
+        reach: Reach,
     ) -> Result<(), WriteError> {
-        let keys: Vec<_> = rules.iter().map(StoredRule::key).collect();
-        try_join_all(keys.iter().map(|key| delete_if_present(&self.rules, key))).await?;
+        self.change_rules(|stored, context| stored.remove(name, rules, reach, context)).await
+    }
+
+    /// Applies the writes that `decide` returns for the latest rows, and returns when the catalog reflects them.
+    pub(crate) async fn change_rules(
+        &self,
+        decide: impl FnOnce(&StoredRules, Context) -> Batches,
+    ) -> Result<(), WriteError> {
+        let _changing = self.rule_changes.lock().await;
+        let has_older_hosts = compat::has_older_hosts(&self.db, Feature::OrderedCommands).await?;
         self.tables.latest().await?;
+        let context = Context { now_us: clock::now_us(&self.db).await, has_older_hosts };
+        for batch in decide(&self.stored_rules(), context) {
+            // Concurrent writes share a commit. Otherwise each rule would cause a plan of all rules.
+            try_join_all(batch.into_iter().map(|it| self.write_rule(it))).await?;
+        }
+        self.tables.latest().await?;
+        self.names_file.save(&self.stored_rules());
         Ok(())
     }
 
-    /// Returns the rules that are kept from removed networks, by network name. Omits the rules of a network that still
-    /// exists because its removal was interrupted.
-    pub(crate) async fn kept_rules(&self) -> Result<BTreeMap<String, Vec<StoredRule>>, Stopped> {
-        let (catalog, mut all) = (self.catalog(), BTreeMap::<_, Vec<_>>::new());
-        for (name, rule) in self.kept_rows().await? {
-            if catalog.get(rule.network).is_none() {
-                all.entry(name).or_default().push(rule);
-            }
-        }
-        Ok(all)
-    }
-
-    /// Watches the policy rules that are preserved from removed networks. Returns `None` if the node has stopped.
-    pub(crate) async fn watch_kept_rules(&self) -> Option<Watch> {
-        self.kept.watch().await.ok()
-    }
-
-    /// Returns the existing network that inherits the rules kept from a removed network with this name.
-    pub(crate) fn heir(&self, name: &str) -> Option<(NetworkId, NetworkRecord)> {
-        let (id, it) = self.find(name).ok().filter(|(_, it)| it.record.name.as_str() == name)?;
-        (it.scope == Scope::Cluster && it.record.supports_policies()).then_some((id, it.record))
-    }
-
-    /// Preserves the rules of a network that is about to be removed, for the next network with the same name. Returns
-    /// the number of rules.
-    pub(crate) async fn keep_rules(
+    async fn write_rule(
         &self,
-        network: NetworkId,
-        name: &str,
-    ) -> Result<usize, WriteError> {
-        let rules: BTreeSet<_> = self.catalog().rules(network).cloned().collect();
-        self.remove_kept_rules(name, |it| it.network == network && !rules.contains(it)).await?;
-        try_join_all(rules.iter().map(|it| self.kept.upsert(it.key(), name.to_owned()))).await?;
-        Ok(rules.len())
-    }
-
-    /// Gives a network the rules that were preserved from a removed network with the same name. Returns the number of
-    /// rules added.
-    pub(crate) async fn copy_kept_rules(
-        &self,
-        network: NetworkId,
-        record: &NetworkRecord,
-    ) -> Result<usize, WriteError> {
-        let kept = self
-            .kept_rules()
-            .await?
-            .remove(record.name.as_str())
-            .filter(|_| record.supports_policies());
-        let mut missing = BTreeSet::new();
-        for rule in kept.into_iter().flatten() {
-            let key = StoredRule { network, ..rule }.key();
-            if self.rules.get_one(&key).await?.is_none() {
-                missing.insert(key);
-            }
-        }
-        let count = missing.len();
-        if count > 0 {
-            try_join_all(missing.into_iter().map(|key| self.rules.upsert(key, ""))).await?;
-            self.tables.latest().await?;
-        }
-        Ok(count)
-    }
-
-    /// Deletes each preserved or orphaned rule of the removed network `name` that matches `is_selected`. Returns
-    /// whether any rule was deleted.
-    pub(crate) async fn remove_kept_rules(
-        &self,
-        name: &str,
-        is_selected: impl Fn(&StoredRule) -> bool,
-    ) -> Result<bool, WriteError> {
-        let orphans = self.orphaned_rules(Some(name)).into_iter().filter(&is_selected).collect();
-        self.remove_rules(&orphans).await?;
-        let mut rows = self.kept_rows().await?;
-        rows.retain(|(network, rule)| network == name && is_selected(rule));
-        let keys: Vec<_> = rows.iter().map(|(_, rule)| rule.key()).collect();
-        try_join_all(keys.iter().map(|key| delete_if_present(&self.kept, key))).await?;
-        Ok(!rows.is_empty() || !orphans.is_empty())
-    }
-
-    async fn kept_rows(&self) -> Result<Vec<(String, StoredRule)>, Stopped> {
-        let rows = self.kept.list(b"").await?;
-        let decode = |row: &netdb::Row| {
-            String::from_utf8(row.value().to_vec()).ok().zip(StoredRule::from_key(row.key()))
-        };
-        Ok(rows.iter().filter_map(decode).collect())
-    }
-
-    /// Returns the rules of the networks whose removal this host has seen, or only of those called `name`. A rule of an
-    /// unknown network is omitted, because it may have arrived before its network.
-    pub(crate) fn orphaned_rules(&self, name: Option<&str>) -> BTreeSet<StoredRule> {
-        let catalog = self.catalog();
-        let removed = self.removed.ids(name).into_iter().filter(|id| catalog.get(*id).is_none());
-        removed.flat_map(|id| catalog.rules(id)).cloned().collect()
-    }
-
-    /// Returns the rules that `network` will inherit once the orphaned rules of its `name` have been preserved.
-    pub(crate) fn inherited_orphans(&self, network: NetworkId, name: &str) -> BTreeSet<StoredRule> {
-        self.orphaned_rules(Some(name)).into_iter().map(|it| StoredRule { network, ..it }).collect()
-    }
-
-    /// Preserves the rules in `only` that were left behind when their network was removed, for the next network with
-    /// the same name. The host that removed the network didn't know these rules, for example because of a partition.
-    pub(crate) async fn keep_orphaned_rules(
-        &self,
-        only: BTreeSet<StoredRule>,
+        Write { key: (kind, rule), value }: Write,
     ) -> Result<(), WriteError> {
-        let rules = &self.orphaned_rules(None) & &only;
-        let rows =
-            rules.iter().filter_map(|it| Some((it.key(), self.name_of_removed(it.network)?)));
-        try_join_all(rows.map(|(key, name)| self.kept.upsert(key, name.to_string()))).await?;
-        self.remove_rules(&rules).await
+        let table = cluster_table(&self.db, kind.table()).await?;
+        match value {
+            Some(value) => table.upsert(rule.key(), value).await.map(drop),
+            None => delete_if_present(&table, &rule.key()).await,
+        }
+    }
+
+    /// Repairs the rows of rules whenever they or the networks change, until the node stops.
+    pub(super) async fn repair_rules(self) -> Option<()> {
+        let mut snapshots = self.tables.rules.clone();
+        loop {
+            self.names_file.save(&self.stored_rules());
+            let hosts = u32::try_from(self.db.admitted().await.ok()?.len()).unwrap_or(u32::MAX);
+            let [position, ..] = self.db.id().0;
+            sleep(REPAIR_DELAY + REPAIR_SPACING * hosts * position.into() / 256).await;
+            snapshots.mark_unchanged();
+            REPAIR.check(self.change_rules(StoredRules::repairs).await);
+            if self.stored_rules().is_empty() {
+                snapshots.wait_for(|it| !it.is_empty()).await.map(drop).ok()?;
+            } else {
+                timeout(REPAIR_INTERVAL, snapshots.changed()).await.unwrap_or(Ok(())).ok()?;
+            }
+        }
     }
 }

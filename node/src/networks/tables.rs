@@ -10,9 +10,11 @@ use netdb::{Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, W
 use netnode_plan::{
     numbers::spaces,
     records::{
-        ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH,
-        NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, Pools, SERVICES,
+        ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, KEPT_RULES,
+        MESH, NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, Pools, REMOVED_RULES,
+        SERVICES,
     },
+    stored_rules::StoredRules,
     tables::{
         self, RowChange,
         cache::{Output, TableCache},
@@ -26,7 +28,6 @@ use tokio::{
     time::Instant,
 };
 
-use super::removed::RemovedNames;
 use crate::{
     cluster::{StartError, tables::cluster_filter},
     ipam::{Ipam, Role, SpaceName},
@@ -34,7 +35,7 @@ use crate::{
 };
 
 /// The tables that are watched once for the whole cluster. `NETWORK_TABLES` are watched separately for each network.
-const CLUSTER_TABLES: [&str; 3] = [POLICY_RULES, NETWORKS, SERVICES];
+const CLUSTER_TABLES: [&str; 5] = [REMOVED_RULES, KEPT_RULES, POLICY_RULES, NETWORKS, SERVICES];
 const NETWORK_TABLES: [&str; 7] =
     [PEERS, ENDPOINT_POLICIES, ENDPOINT_ALIASES, ENDPOINTS, INGRESS_HOSTS, INGRESS_PORTS, MESH];
 /// Capacity of the task's request queue. Senders wait while it is full.
@@ -44,6 +45,7 @@ const MAX_REQUESTS: usize = 128;
 #[derive(Clone, Debug)]
 pub(crate) struct Tables {
     pub(crate) catalog: watch::Receiver<Arc<Catalog>>,
+    pub(crate) rules: watch::Receiver<Arc<StoredRules>>,
     pub(crate) services: watch::Receiver<Arc<Services>>,
     /// The rows of the networks that this node replicates, including rows of failed nodes.
     pub(crate) rows: watch::Receiver<Arc<tables::Tables>>,
@@ -72,7 +74,7 @@ impl Tables {
         ipam: &Ipam,
         mut pools: watch::Receiver<Option<Pools>>,
         own_networks: &BTreeMap<NetworkId, NetworkRecord>,
-        removed: RemovedNames,
+        known_names: Vec<(NetworkId, Name)>,
     ) -> Result<Self, StartError> {
         let mut watches = Vec::new();
         for table in CLUSTER_TABLES {
@@ -88,16 +90,19 @@ impl Tables {
         for (id, record) in own_networks {
             cache.handle_own_network(*id, Some(record.clone()));
         }
+        for (id, name) in known_names {
+            cache.remember_network(id, name);
+        }
         let (db, ipam) = (db.clone(), ipam.clone());
-        let (catalog, services, rows, replicated) = Default::default();
+        let (catalog, rules, services, rows, replicated) = Default::default();
         let (probes, answering) = watch::channel(Answering::new());
         let mut reader = Reader {
             db,
             ipam,
             watches,
             cache,
-            removed,
             catalog,
+            rules,
             services,
             rows,
             replicated,
@@ -109,6 +114,7 @@ impl Tables {
         let (requests, queue) = mpsc::channel(MAX_REQUESTS);
         let tables = Self {
             catalog: reader.catalog.subscribe(),
+            rules: reader.rules.subscribe(),
             services: reader.services.subscribe(),
             rows: reader.rows.subscribe(),
             replicated: reader.replicated.subscribe(),
@@ -151,8 +157,8 @@ struct Reader {
     ipam: Ipam,
     watches: Vec<Watch>,
     cache: TableCache,
-    removed: RemovedNames,
     catalog: watch::Sender<Arc<Catalog>>,
+    rules: watch::Sender<Arc<StoredRules>>,
     services: watch::Sender<Arc<Services>>,
     rows: watch::Sender<Arc<tables::Tables>>,
     replicated: watch::Sender<Arc<tables::Tables>>,
@@ -229,7 +235,6 @@ impl Reader {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,
                 Output::Close(id, Listed { record, .. }) => {
-                    self.removed.insert(id, record.name.clone());
                     for (space, _) in record.spaces(id) {
                         self.ipam.close(space, false).await?;
                     }
@@ -240,12 +245,10 @@ impl Reader {
             }
         }
         let cache = &self.cache;
-        let has_new_catalog = publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
+        publish_if_changed(&self.rules, cache.rules(), |is, was| is != was);
+        publish_if_changed(&self.catalog, cache.catalog(), |is, was| {
             is.changes_since(was).next().is_some() || !is.rules_changed_since(was).is_empty()
         });
-        if has_new_catalog {
-            self.removed.store(cache.catalog());
-        }
         publish_if_changed(&self.services, cache.services(), |is, was| {
             is.changes_since(was).next().is_some()
         });
@@ -283,15 +286,13 @@ async fn next_event(watches: &mut [Watch]) -> Option<Event> {
     select_all(watches.iter_mut().map(|watch| Box::pin(watch.next()))).await.0
 }
 
-/// Publishes a snapshot if it differs from the last snapshot, and returns whether it did.
+/// Publishes a snapshot if it differs from the last snapshot.
 fn publish_if_changed<T: Clone>(
     last: &watch::Sender<Arc<T>>,
     now: &T,
     differs: impl Fn(&T, &T) -> bool,
-) -> bool {
-    let is_new = differs(now, &last.borrow());
-    if is_new {
+) {
+    if differs(now, &last.borrow()) {
         last.send_replace(Arc::new(now.clone()));
     }
-    is_new
 }

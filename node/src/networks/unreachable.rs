@@ -13,7 +13,7 @@ use netnode_plan::{
 use super::Networks;
 use crate::{
     cluster::{
-        network_lists,
+        network_lists, shutdowns,
         tables::{cluster_filter, cluster_table},
     },
     networks::scopes::{self, JoinScopeError},
@@ -27,11 +27,13 @@ impl Networks {
     /// been evicted or expired are excluded, and so are hosts that are attached only for `host_access` or devices.
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
-    /// which it owns address ranges, until those ranges are reclaimed.
+    /// which it owns address ranges, until those ranges are reclaimed. If the removal `is_automatic`, that is assumed
+    /// at once unless the node was shut down, because it may be starting the same project behind a partition.
     pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
         listed: &Listed,
+        is_automatic: bool,
     ) -> Result<BTreeMap<NodeId, Name>, JoinScopeError> {
         let members = self.db.members().await?;
         let states: BTreeMap<NodeId, MemberState> =
@@ -50,6 +52,7 @@ impl Networks {
         let remembered = self.row_owners(NODES_TABLE, "").await?;
         let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.range_owners(id, listed).await?;
+        let shut_down = shutdowns::list(&self.db, &members).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A live node counts only if it is still starting, because the caller has already checked the endpoints of
             // fully started nodes. A node is still starting if its attachment row is older than its node record: at
@@ -58,8 +61,8 @@ impl Networks {
             (Some(node_record), Some(attachment)) => {
                 state(node) != Some(MemberState::Alive) || attachment < node_record
             }
-            (Some(_), None) => false,
-            (None, _) => state(node) != Some(MemberState::Alive) && holders.contains(node),
+            (Some(_), None) if !is_automatic || shut_down.contains_key(node) => false,
+            _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
         Ok(away)
     }

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use netnode_api::policies::{ChangedRules, Policy};
+use netnode_api::policies::{ChangedRules, Origin, Policy};
 use netnode_plan::{
     access::{ANY_SUBJECT, Group, Identity, NONE, Rule, Source, Workload, entries, normalise},
     exposure::{self, detached_port},
@@ -143,32 +143,40 @@ impl NetworkView<'_> {
         };
         let mut found = BTreeMap::<_, Selected<'_>>::new();
         if record.options.is_isolated() {
-            let key =
-                (ANY_SUBJECT.to_owned(), Direction::Ingress, "isolate", vec![NONE.to_owned()]);
+            let key = (
+                ANY_SUBJECT.to_owned(),
+                Direction::Ingress,
+                Origin::Isolate,
+                vec![NONE.to_owned()],
+            );
             found.insert(key, self.select(ANY_SUBJECT));
         }
         let stored: BTreeSet<_> =
             self.catalog.rules(self.id).map(|it| (&it.subject, it.direction)).collect();
         for (subject, direction) in stored {
-            let key = (subject.clone(), direction, "command", self.stored(subject, direction));
+            let key =
+                (subject.clone(), direction, Origin::Command, self.stored(subject, direction));
             found.insert(key, self.select(subject));
         }
         for entry @ Entry { member, .. } in &self.members {
             for (direction, list) in member.labels.lists() {
                 let mut rules: Vec<_> = entries(list).map(str::to_owned).collect();
                 rules.extend(rules.is_empty().then(|| NONE.to_owned()));
-                found.entry((member.subject(), direction, "label", rules)).or_default().push(entry);
+                found
+                    .entry((member.subject(), direction, Origin::Label, rules))
+                    .or_default()
+                    .push(entry);
             }
         }
         let policies = found.into_iter().map(|((subject, direction, origin, rules), selected)| {
             let mut gaps = self.container_gaps((&subject, direction), &selected);
             gaps.extend(mistakes((&subject, direction, origin), &rules, &selected));
-            if origin == "command" {
+            if origin == Origin::Command {
                 gaps.extend(self.missed_containers(&subject, &selected));
             }
             let unsupported = Unenforceable::check_network(record).err();
             gaps.extend(unsupported.map(|why| ("unsupported", format!("{subject}: {why}"), false)));
-            let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, (rule, origin == "label"), &selected));
+            let notes = rules.iter().flat_map(|rule| self.notes(&subject, direction, (rule, origin == Origin::Label), &selected));
             let mut notes: BTreeSet<_> = notes.collect();
             let unverified = hosts_in(HostState::Unverified, selected.iter().copied());
             let status = match (gaps.first(), &unverified) {
@@ -185,7 +193,7 @@ impl NetworkView<'_> {
                 network: record.name.to_string(),
                 subject,
                 direction: direction.to_string(),
-                origin: origin.to_owned(),
+                origin: origin.to_string(),
                 rules,
                 endpoints: selected.len(),
                 denied: denied.fold(0, u64::saturating_add),
@@ -412,11 +420,11 @@ impl NetworkView<'_> {
 
 /// Returns the gaps that are caused by mistakes in the text of the rules, such as invalid syntax.
 fn mistakes(
-    (subject, direction, origin): (&str, Direction, &str),
+    (subject, direction, origin): (&str, Direction, Origin),
     rules: &[String],
     selected: &Selected<'_>,
 ) -> Gaps {
-    let (place, remedy) = if origin == "label" {
+    let (place, remedy) = if origin == Origin::Label {
         (
             format!("the label netnode.{direction} of {subject}"),
             "correct the label and recreate the container",
@@ -427,7 +435,7 @@ fn mistakes(
             "upgrade this host, or remove the rule with `netdbctl policy rm`",
         )
     };
-    let detached = detached_port(direction, rules).filter(|_| origin == "label");
+    let detached = detached_port(direction, rules).filter(|_| origin == Origin::Label);
     if let Some(text) = detached {
         return [("missing-colon", format!("{place} is too permissive: {text}"), false)].into();
     }
@@ -435,7 +443,7 @@ fn mistakes(
     let is_own_docker = |it: &&Entry<'_>| {
         it.host.state == HostState::Own && it.member.details.as_ref().is_some_and(|it| it.is_docker)
     };
-    let is_reported = origin == "label" && selected.iter().any(is_own_docker);
+    let is_reported = origin == Origin::Label && selected.iter().any(is_own_docker);
     let invalid = rules.iter().find_map(|rule| {
         let error = normalise(direction, rule).err()?;
         // The Docker plugin replaces a label that it can't use with a marker of the form `(MISTAKE-label)`.

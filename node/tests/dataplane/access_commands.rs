@@ -245,14 +245,13 @@ fn a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule(
     let test = "a_host_that_starts_alone_does_not_bring_back_a_removed_networks_deleted_rule";
     let Some(mut site) = Site::new(test, 2) else { return };
     remove_network_without_its_newest_rule(&mut site);
-    until_the_missed_rule_has_arrived(&site);
-    site.daemons[0].stop();
     until_the_missed_rule_is_kept(&site);
+    site.daemons[0].stop();
     run(&site, 1, "policy rm web db --all", 0, &[]);
     site.daemons[1].stop();
     site.daemons[0].start();
-    // A host with a peer preserves a rule after three seconds.
-    std::thread::sleep(Duration::from_secs(8));
+    run(&site, 0, "network create web", 0, &[]);
+    assert_eq!(policies(&site.daemons[0]).len(), 1, "the host has missed the removal");
     site.daemons[1].start();
     until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
 }
@@ -262,45 +261,46 @@ fn a_resumed_host_does_not_bring_back_a_removed_networks_deleted_rule() {
     let test = "a_resumed_host_does_not_bring_back_a_removed_networks_deleted_rule";
     let Some(mut site) = Site::new(test, 2) else { return };
     remove_network_without_its_newest_rule(&mut site);
-    until_the_missed_rule_has_arrived(&site);
+    until_the_missed_rule_is_kept(&site);
     site.daemons[0].signal(Signal::SIGSTOP).unwrap();
     site.lab.set_connected(0, false);
-    // A pause of more than six seconds counts as a suspension.
-    std::thread::sleep(Duration::from_secs(7));
-    until_the_missed_rule_is_kept(&site);
     run(&site, 1, "policy rm web db --all", 0, &[]);
     site.daemons[0].signal(Signal::SIGCONT).unwrap();
-    std::thread::sleep(Duration::from_secs(1));
     site.lab.set_connected(0, true);
     until("the rule stays deleted", || site.daemons.iter().all(|it| policies(it).is_empty()));
 }
 
 #[test]
-fn doctor_reports_a_recreated_network_whose_rules_wait_for_another_host() {
-    let test = "doctor_reports_a_recreated_network_whose_rules_wait_for_another_host";
+fn a_host_that_starts_alone_gives_a_recreated_network_the_rule_that_the_remover_missed() {
+    let test =
+        "a_host_that_starts_alone_gives_a_recreated_network_the_rule_that_the_remover_missed";
     let Some(mut site) = Site::new(test, 2) else { return };
     remove_network_without_its_newest_rule(&mut site);
     site.daemons[1].kill();
     site.daemons[0].stop();
     site.daemons[0].start();
-    run(&site, 0, "policy rm web other --all", 3, &["other has no stored rules on network web"]);
     run(&site, 0, "network create web", 0, &[]);
-    let is_reported = || {
-        let daemon = &site.daemons[0];
-        let findings = daemon.ask(daemon.client.findings()).unwrap();
-        findings.iter().any(|it| it.is_fault && it.what.contains("allow rule none of db"))
-    };
-    // A slow machine may have preserved the rule before the restart.
-    let has_rule = policies(&site.daemons[0]).iter().any(|it| it.subject == "db");
-    assert_ne!(is_reported(), has_rule);
-    run(&site, 0, "policy allow web none db", 0, &[]);
-    assert!(!is_reported());
-    run(&site, 0, "policy rm web db --all", 0, &[]);
-    assert!(!is_reported(), "the removed network's copy of the rule is deleted too");
+    let rules = policies(&site.daemons[0]);
+    assert!(rules.iter().any(|it| it.subject == "db" && it.status == Policy::UNUSED), "{rules:?}");
 }
 
-/// Adds a rule for `db` on host 0, removes the network on host 1 without that rule, and reconnects the hosts.
-fn remove_network_without_its_newest_rule(site: &mut Site) {
+#[test]
+fn a_rule_that_is_added_again_survives_an_earlier_removal_on_another_host() {
+    let test = "a_rule_that_is_added_again_survives_an_earlier_removal_on_another_host";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    add_first_rule(&site);
+    site.daemons[0].stop();
+    run(&site, 1, "policy rm web job --all", 0, &[]);
+    run(&site, 1, "policy allow web none marker", 0, &[]);
+    site.daemons[1].stop();
+    site.daemons[0].start();
+    run(&site, 0, "policy allow web none job", 0, &[]);
+    site.daemons[1].start();
+    until("both hosts have both rules", || site.daemons.iter().all(|it| policies(it).len() == 2));
+}
+
+/// Adds a rule for `job`, and waits until both hosts have it.
+fn add_first_rule(site: &Site) {
     until("both hosts support rules", || {
         netdbctl_with_errors(
             &site.lab,
@@ -311,6 +311,11 @@ fn remove_network_without_its_newest_rule(site: &mut Site) {
         .0 == 0
     });
     until("the other host has the rule", || policies(&site.daemons[1]).len() == 1);
+}
+
+/// Adds a rule for `db` on host 0, removes the network on host 1 without that rule, and reconnects the hosts.
+fn remove_network_without_its_newest_rule(site: &mut Site) {
+    add_first_rule(site);
     site.daemons[1].stop();
     run(site, 0, "policy allow web none db", 0, &[]);
     site.daemons[0].stop();
@@ -323,13 +328,6 @@ fn remove_network_without_its_newest_rule(site: &mut Site) {
     until("the first host has seen the removal", || {
         let daemon = &site.daemons[0];
         daemon.ask(daemon.client.networks()).unwrap().iter().all(|it| it.name != "web")
-    });
-}
-
-fn until_the_missed_rule_has_arrived(site: &Site) {
-    until("the second host has received the rule", || {
-        let has_row = |line: &str| line.split_whitespace().nth(3) == Some("1");
-        run(site, 1, "table ls", 0, &[]).lines().any(|it| it.contains("rules") && has_row(it))
     });
 }
 

@@ -25,11 +25,14 @@ pub enum Feature {
     /// Keeping the networks of `netdbctl compose` from the Docker of a host that takes no part.
     #[strum(to_string = "Compose projects")]
     ComposeProjects = 5,
+    /// Recording the time of `policy rm`, `compose promote` and `compose allow-copies`, so that the later command wins.
+    #[strum(to_string = "ordered commands")]
+    OrderedCommands = 6,
 }
 
 impl Feature {
     /// The value of the row that this release advertises.
-    pub const ADVERTISED: [u8; 1] = [Self::ComposeProjects as u8];
+    pub const ADVERTISED: [u8; 1] = [Self::OrderedCommands as u8];
 
     /// Whether a node that advertises `row` supports this feature.
     pub fn is_in(self, row: &[u8]) -> bool {

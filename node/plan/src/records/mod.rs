@@ -6,8 +6,9 @@
 //! | [`ENDPOINTS`] | the network | owner | endpoint ID | [`EndpointRecord`] |
 //! | [`ENDPOINT_ALIASES`] | the network | owner | endpoint ID, part | [`AliasesRecord`] |
 //! | [`ENDPOINT_POLICIES`] | the network | owner | endpoint ID | [`PolicyLabels`] |
-//! | [`POLICY_RULES`] | cluster network | cluster | [`StoredRule`] | nothing |
+//! | [`POLICY_RULES`] | cluster network | cluster | [`StoredRule`] | nothing, or the time of the command |
 //! | [`KEPT_RULES`] | cluster network | cluster | [`StoredRule`] | the network's name |
+//! | [`REMOVED_RULES`] | cluster network | cluster | [`StoredRule`] | the network's name |
 //! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
@@ -77,7 +78,7 @@ pub use network::{
 pub use peer::{MAX_TUNNELS, PeerError, PeerRecord};
 pub use policy::{
     Direction, ENDPOINT_POLICIES, KEPT_RULES, MAX_RULES_LEN, POLICY_RULES, PolicyError,
-    PolicyLabels, StoredRule,
+    PolicyLabels, REMOVED_RULES, StoredRule,
 };
 pub use pool::{ParsePoolError, Pool, PoolError, Pools, address_in, number_in};
 pub use port_range::RANGE_LABEL;

@@ -14,9 +14,11 @@ use super::{NetworkId, Record};
 pub const ENDPOINT_POLICIES: &str = "endpoint-policies";
 /// Table whose keys are [`StoredRule`]s. Earlier releases replicate it without decoding it.
 pub const POLICY_RULES: &str = "policy-rules";
-/// The table that preserves the policy rules of networks that Docker has removed. Each key is a [`StoredRule`], and
-/// each value is the name of the removed network. Earlier releases replicate the table without decoding it.
+/// The table that stores rules under the name of their network, so that they outlast it. Each key is a [`StoredRule`],
+/// and each value is the name. Earlier releases replicate the table without decoding it.
 pub const KEPT_RULES: &str = "kept-policy-rules";
+/// The table that records the removals of rules. Earlier releases replicate it without decoding it.
+pub const REMOVED_RULES: &str = "removed-policy-rules";
 /// Maximum length of a list of rules, in bytes.
 pub const MAX_RULES_LEN: usize = 4096;
 /// Maximum number of service names of an endpoint.

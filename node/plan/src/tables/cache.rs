@@ -11,7 +11,7 @@ use alloc::{
 use core::mem;
 
 use ipnet::IpNet;
-use netdb_gossip_core::identity::NodeId;
+use netdb_gossip_core::identity::{Name, NodeId};
 
 use crate::{
     numbers::{
@@ -20,6 +20,7 @@ use crate::{
         used::{Changes, UsedNumbers},
     },
     records::{NetworkId, NetworkRecord, Pools, ServiceId},
+    stored_rules::StoredRules,
     tables::{
         Holder, RowChange, Rows, Tables,
         catalog::{Catalog, Listed, Scope},
@@ -46,6 +47,9 @@ pub enum Output {
 #[derive(Clone, Debug, Default)]
 pub struct TableCache {
     catalog: Catalog,
+    rules: StoredRules,
+    /// Whether the catalog's rules are behind `rules`.
+    are_rules_outdated: bool,
     services: Services,
     tables: Tables,
     pools: Option<Pools>,
@@ -78,7 +82,10 @@ impl TableCache {
                     self.index_endpoint(network, holder);
                 }
             }
-            RowChange::Rule(rule, exists) => self.catalog.handle_rule(rule, exists),
+            RowChange::Rule(key, row) => {
+                self.rules.handle_row(key, row);
+                self.are_rules_outdated = true;
+            }
             _ => drop(self.tables.handle(change)),
         }
     }
@@ -96,8 +103,17 @@ impl TableCache {
         }
     }
 
-    /// Takes the pending updates for the allocator.
+    /// Records the name of a network that this host knew before it restarted.
+    pub fn remember_network(&mut self, id: NetworkId, name: Name) {
+        self.rules.remember(id, name);
+        self.are_rules_outdated = true;
+    }
+
+    /// Ends a batch of inputs: updates the catalog's rules, and takes the pending updates for the allocator.
     pub fn take_outputs(&mut self) -> Vec<Output> {
+        if mem::take(&mut self.are_rules_outdated) {
+            self.catalog.set_rules(self.rules.applying());
+        }
         self.flush_users();
         mem::take(&mut self.outputs)
     }
@@ -105,6 +121,11 @@ impl TableCache {
     /// All networks.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// The rows of policy rules.
+    pub fn rules(&self) -> &StoredRules {
+        &self.rules
     }
 
     /// All services.
@@ -119,6 +140,8 @@ impl TableCache {
 
     fn put_network(&mut self, id: NetworkId, row: Option<(Scope, NetworkRecord)>) {
         let before = self.catalog.get(id).cloned();
+        self.rules.handle_network(id, row.as_ref().map(|(_, record)| record));
+        self.are_rules_outdated = true;
         self.catalog.handle_row(id, row);
         let output = match (before, self.catalog.get(id)) {
             (None, Some(new)) => Some(Output::Open(id, new.clone())),

@@ -241,6 +241,15 @@ impl Catalog {
         }
     }
 
+    /// Replaces all policy rules. Unchanged rules stay shared with earlier snapshots.
+    pub fn set_rules(&mut self, mut rules: BTreeSet<StoredRule>) {
+        let gone: Vec<_> = self.rules.keys().filter(|it| !rules.remove(it)).cloned().collect();
+        for rule in gone {
+            self.rules.remove(&rule);
+        }
+        self.rules.extend(rules.into_iter().map(|rule| (rule, ())));
+    }
+
     /// The policy rules of a network, ordered by subject.
     pub fn rules(&self, network: NetworkId) -> impl Iterator<Item = &StoredRule> {
         self.rules_from(network, "")

@@ -8,7 +8,7 @@ use alloc::{
 };
 
 use netdb_core::{
-    entry::{Lifetime, RowKey},
+    entry::{Entry, Lifetime},
     node::CLUSTER_NETWORK,
     view::{Event, OwnerState},
 };
@@ -20,10 +20,10 @@ use crate::{
     records::{
         self, AddressesRecord, Aliases, AliasesRecord, ENDPOINT_ALIASES, ENDPOINT_POLICIES,
         ENDPOINTS, EndpointId, EndpointRecord, INGRESS_HOSTS, INGRESS_PORTS, IngressRecord, MESH,
-        MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, POLICY_RULES, PeerRecord,
-        PolicyLabels, Record, RecordError, SERVICES, ServiceId, ServiceRecord, StoredRule,
-        parse_aliases_key,
+        MeshRecord, NETWORKS, NetworkId, NetworkRecord, PEERS, PeerRecord, PolicyLabels, Record,
+        RecordError, SERVICES, ServiceId, ServiceRecord, StoredRule, parse_aliases_key,
     },
+    stored_rules,
 };
 
 /// A changed row with its new value, which is `None` if the row was removed.
@@ -39,8 +39,8 @@ pub enum RowChange {
     Aliases(NetworkId, (Holder, u8), Option<OwnedRow<AliasesRecord>>),
     /// An endpoint's identity and its own policy rules.
     Labels(NetworkId, Holder, Option<OwnedRow<PolicyLabels>>),
-    /// A policy rule, and whether it exists.
-    Rule(StoredRule, bool),
+    /// A row that stores a policy rule or its removal.
+    Rule(stored_rules::Key, Option<stored_rules::Row>),
     /// A node's tunnel addresses and MTU on a network.
     Peer(NetworkId, NodeId, Option<OwnedRow<PeerRecord>>),
     /// The total weight of a node's backends for one service, which the routing mesh uses for load balancing.
@@ -72,13 +72,13 @@ impl RowChange {
     pub fn of_event(event: &Event) -> Option<(Self, Option<RecordError>)> {
         let entry = event.kind.entry()?;
         let value = entry.value.as_deref().filter(|_| event.kind.standing().is_some());
-        Self::of_value(&event.network, &entry.row, value, event.owner_state)
+        Self::of_value(&event.network, entry, value, event.owner_state)
     }
 
-    /// Like [`Self::of_event`], for a row key and an optional value.
+    /// Like [`Self::of_event`], for a write and the value that it leaves.
     pub fn of_value(
         scope: &Name,
-        row: &RowKey,
+        Entry { row, at, .. }: &Entry,
         value: Option<&[u8]>,
         state: OwnerState,
     ) -> Option<(Self, Option<RecordError>)> {
@@ -96,12 +96,16 @@ impl RowChange {
                         Self::Network(id, record.map(sealed))
                     }))
                 }
-                (POLICY_RULES, Lifetime::Cluster) => {
-                    Some((Self::Rule(StoredRule::from_key(&row.key)?, value.is_some()), None))
-                }
                 (SERVICES, Lifetime::Cluster) => {
                     let id = ServiceId(id()?);
                     Some(decode_row(value, |record| Self::Service(id, record)))
+                }
+                (_, Lifetime::Cluster) => {
+                    let kind =
+                        stored_rules::Kind::ALL.into_iter().find(|it| it.table() == table)?;
+                    let key = (kind, StoredRule::from_key(&row.key)?);
+                    let row = value.map(|value| stored_rules::Row::decode(&key, value, *at));
+                    Some((Self::Rule(key, row), None))
                 }
                 _ => None,
             };

@@ -127,16 +127,29 @@ pub(crate) async fn hosts_without(
 ) -> Result<Vec<(NodeId, Name)>, Stopped> {
     let running = supporters(db, feature, Lifetime::Owner).await?;
     let recorded = supporters(db, feature, Lifetime::Cluster).await?;
-    let (members, roster) = (db.members().await?, db.roster().await?);
-    let mut lacking = db.admitted().await?;
+    let (members, mut lacking) = (db.members().await?, other_hosts(db).await?);
     lacking.retain(|(node, _)| {
-        let is_gone = roster.nodes.get(node).is_some_and(|it| it.is_given_up || it.has_left);
         let is_alive =
             members.iter().any(|it| it.member.id == *node && it.state == MemberState::Alive);
         let rows = if is_alive { &running } else { &recorded };
-        *node != db.id() && !is_gone && !rows.contains(&node.0[..])
+        !rows.contains(&node.0[..])
     });
     Ok(lacking)
+}
+
+/// Whether any host has not yet recorded that it supports `feature`. Unlike [`hosts_without`], the result doesn't change
+/// while a host restarts.
+pub(crate) async fn has_older_hosts(db: &NetDb, feature: Feature) -> Result<bool, Stopped> {
+    let recorded = supporters(db, feature, Lifetime::Cluster).await?;
+    Ok(other_hosts(db).await?.iter().any(|(node, _)| !recorded.contains(&node.0[..])))
+}
+
+/// The other hosts that have neither left nor expired.
+async fn other_hosts(db: &NetDb) -> Result<Vec<(NodeId, Name)>, Stopped> {
+    let (mut all, roster) = (db.admitted().await?, db.roster().await?);
+    let is_gone = |node| roster.nodes.get(&node).is_some_and(|it| it.is_given_up || it.has_left);
+    all.retain(|(node, _)| *node != db.id() && !is_gone(*node));
+    Ok(all)
 }
 
 /// The keys of the rows that advertise `feature`.

@@ -3,10 +3,8 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `names` | resolves the names in commands |
-//! | `lasting` | restores the rules of recreated networks |
 //! | `records` | denied connections, learning and suggested labels |
 
-pub(super) mod lasting;
 mod names;
 pub(super) mod records;
 
@@ -19,16 +17,17 @@ use axum::{
     Json,
     extract::{Path, State},
 };
-use netdb::{MemberState, Stopped};
+use netdb::{MemberState, Name, Stopped};
 use netnode_api::{
     error::{Code, Problem},
     naming::HostNames,
     node::Who,
-    policies::{ChangeRules, ChangedRules, Policies, Policy, PolicyQuery},
+    policies::{ChangeRules, ChangedRules, Origin, Policies, Policy, PolicyQuery},
 };
 use netnode_plan::{
     access::{ANY_SUBJECT, NONE, Rules, Source, entries, normalise},
     records::{Direction, Feature, NetworkId, NetworkRecord, StoredRule},
+    stored_rules::{Reach, StoredRules},
 };
 
 use self::names::Resolver;
@@ -81,7 +80,7 @@ pub(super) async fn add(
     let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
     control.endpoints.check_rule_support(!wanted.allow.is_empty(), egress).await?;
     compat::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
-    control.add_accepted_rules(id, &rules).await?;
+    control.add_accepted_rules((id, &listed.record.name), &rules).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "added").await?;
     let view = overview.network(id);
     Ok(Json(view.changed(&subjects, view.warnings_for_added(&rules))))
@@ -101,9 +100,7 @@ pub(super) async fn remove(
                 .ok_or_else(|| error.into());
         }
     };
-    let name = listed.record.name.as_str();
-    let mut stored = control.networks.inherited_orphans(id, name);
-    stored.extend(control.networks.catalog().rules(id).cloned());
+    let stored = control.networks.catalog().rules(id).cloned().collect();
     let rules = select_stored((id, &network), &stored, &wanted, &control.resolver(id).await?);
     let ends_isolation = wanted.subject == ANY_SUBJECT && wanted.allow == [NONE];
     let isolation = (ends_isolation && listed.record.options.is_isolated()).then(|| {
@@ -113,12 +110,7 @@ pub(super) async fn remove(
         Some(why) => Problem::new(Code::NotFound, why).into(),
         None => error,
     })?;
-    // Also delete the copies of these rules that were saved from a removed network with the same name. Otherwise, the
-    // rules would be restored later.
-    let is_removed =
-        |kept: &StoredRule| rules.contains(&StoredRule { network: id, ..kept.clone() });
-    control.networks.remove_kept_rules(name, is_removed).await?;
-    control.networks.remove_rules(&rules).await?;
+    control.networks.remove_rules(&listed.record.name, &rules, Reach::Earlier).await?;
     control.apply_rules(id).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "removed").await?;
     let view = overview.network(id);
@@ -139,15 +131,11 @@ async fn remove_kept(
     network: &str,
     wanted: &ChangeRules,
 ) -> Result<Option<ChangedRules>, ApiError> {
-    let mut kept = control.networks.kept_rules().await?.remove(network).unwrap_or_default();
-    kept.extend(control.networks.orphaned_rules(Some(network)));
-    if kept.is_empty() {
+    let mut kept = control.networks.stored_rules().kept().into_iter();
+    let Some((name, stored)) = kept.find(|(name, _)| name.as_str() == network) else {
         return Ok(None);
-    }
-    let id = NetworkId([0; 16]);
-    let unbound = |rule: &StoredRule| StoredRule { network: id, ..rule.clone() };
-    let (stored, short): (BTreeSet<_>, _) =
-        (kept.iter().map(unbound).collect(), wanted.subject.to_ascii_lowercase());
+    };
+    let (id, short) = (StoredRules::NO_NETWORK, wanted.subject.to_ascii_lowercase());
     // Look up a Compose service's full name (`PROJECT_SERVICE`) in the stored rules, because no container is left to
     // provide it.
     let named = stored
@@ -157,7 +145,7 @@ async fn remove_kept(
     let subject = named.min_by_key(|it| it.len()).unwrap_or(&short).clone();
     let wanted = ChangeRules { subject: subject.clone(), ..wanted.clone() };
     let rules = select_stored((id, network), &stored, &wanted, &control.resolver(id).await?)?;
-    control.networks.remove_kept_rules(network, |it| rules.contains(&unbound(it))).await?;
+    control.networks.remove_rules(&name, &rules, Reach::Earlier).await?;
     let what = format!("had kept policy rules for {subject} removed");
     control.record_network_event(network, &what).await;
     let [allow, egress] = [Direction::Ingress, Direction::Egress].map(|direction| {
@@ -244,16 +232,16 @@ impl Control {
         let (overview, silent) = self.policy_overview().await?;
         let mut policies: Vec<_> = overview.policies().into_iter().map(|it| it.policy).collect();
         let mut kept = BTreeMap::<_, BTreeSet<_>>::new();
-        for (network, rules) in self.networks.kept_rules().await? {
+        for (network, rules) in self.networks.stored_rules().kept() {
             for StoredRule { subject, direction, rule, .. } in rules {
-                kept.entry((network.clone(), subject, direction)).or_default().insert(rule);
+                kept.entry((network.to_string(), subject, direction)).or_default().insert(rule);
             }
         }
         policies.extend(kept.into_iter().map(|((network, subject, direction), rules)| Policy {
             network,
             subject,
             direction: direction.to_string(),
-            origin: "command".to_owned(),
+            origin: Origin::Command.to_string(),
             rules: rules.into_iter().collect(),
             status: Policy::KEPT.to_owned(),
             ..Policy::default()
@@ -314,7 +302,7 @@ impl Control {
         }
         Unenforceable::check_network(record)?;
         self.endpoints.check_rule_support(true, None).await?;
-        self.add_accepted_rules(network, &[rule].into()).await?;
+        self.add_accepted_rules((network, &record.name), &[rule].into()).await?;
         self.record_network_event(record.name.as_str(), "was isolated").await;
         Ok(())
     }
@@ -330,11 +318,11 @@ impl Control {
     /// added rules again and returns the error.
     async fn add_accepted_rules(
         &self,
-        network: NetworkId,
+        (network, name): (NetworkId, &Name),
         rules: &BTreeSet<StoredRule>,
     ) -> Result<(), ApiError> {
         let before = self.networks.catalog();
-        self.networks.add_rules(network, rules).await?;
+        self.networks.add_rules((network, name), rules).await?;
         self.apply_rules(network).await?;
         let catalog = self.networks.catalog();
         let changed = self
@@ -348,7 +336,7 @@ impl Control {
         let added = rules
             .iter()
             .filter(|rule| before.rules_for(network, &rule.subject).all(|it| it != *rule));
-        self.networks.remove_rules(&added.cloned().collect()).await?;
+        self.networks.remove_rules(name, &added.cloned().collect(), Reach::Known).await?;
         self.apply_rules(network).await?;
         Err(error.into())
     }

@@ -28,16 +28,18 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         let network = api::network(id, listed);
         let ignored = ignored_network_labels(&network.name, &network.labels);
         faults.extend(ignored.map(|what| network_fault(Cause::Network, &network.name, what)));
-        let mut missing = networks.inherited_orphans(id, &network.name);
-        let is_heir = listed.record.supports_policies();
-        missing.retain(|it| is_heir && !catalog.rules(id).any(|own| own == it));
-        for StoredRule { subject, direction, rule, .. } in missing.into_iter().take(MAX_GAPS) {
+    }
+    let unbound = networks.stored_rules().unbound();
+    if !unbound.is_empty() && compat::has_older_hosts(db, Feature::OrderedCommands).await? {
+        for StoredRule { network, subject, direction, rule } in unbound.into_iter().take(MAX_GAPS) {
+            let Some(name) = catalog.get(network).map(|it| it.record.name.as_str()) else {
+                continue;
+            };
             let what = format!(
-                "recreated network {} lacks the {direction} rule {rule} of {subject}, because another host may have \
-                 deleted the rule. Start the other hosts, or add or remove the rule with `netdbctl policy`",
-                network.name
+                "hosts with an older netnode don't enforce the {direction} rule {rule} of {subject} on the recreated \
+                 network {name} yet. Start or upgrade those hosts, or add the rule again with `netdbctl policy`"
             );
-            faults.push(network_fault(Cause::Network, &network.name, what));
+            faults.push(network_fault(Cause::Network, name, what));
         }
     }
     let has_own_rules = catalog.has_policies()

@@ -43,7 +43,7 @@ pub(super) fn change(event: &Event) -> Option<RowChange> {
 /// Decodes a row with the daemon's decoder, after converting its value from the hexadecimal text that scenarios write.
 fn decode(scope: &Name, entry: &Entry, state: OwnerState, exists: bool) -> Option<RowChange> {
     let value = entry.value.as_deref().filter(|_| exists).and_then(bytes_of);
-    RowChange::of_value(scope, &entry.row, value.as_deref(), state).map(|(change, _)| change)
+    RowChange::of_value(scope, entry, value.as_deref(), state).map(|(change, _)| change)
 }
 
 impl Rows {
