@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Mutex, time::Duration};
 
 use netnode_api::client::{Client, ClientError};
+use netnode_lifecycle::ids::HostId;
 use netnode_runtime::timers::Retry;
 use tokio::sync::{Notify, OnceCell};
 
@@ -37,7 +38,7 @@ pub(crate) struct Env {
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeIdentity {
-    pub(crate) id: String,
+    pub(crate) id: HostId,
     pub(crate) name: String,
 }
 
@@ -69,7 +70,7 @@ impl Env {
                 matches!(error, ClientError::Unreachable { .. } | ClientError::Broken(_))
             };
             let status = retry.run(|| self.node.status(), is_starting).await;
-            status.map(|status| NodeIdentity { id: status.node, name: status.name })
+            status.map(|status| NodeIdentity { id: status.node.as_str().into(), name: status.name })
         };
         Ok(self.identity.get_or_try_init(ask).await?)
     }

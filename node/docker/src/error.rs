@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use netnode_api::{client::ClientError, error::Code};
+use netnode_lifecycle::admission::Refusal;
 use netnode_runtime::{state_file::StateFileError, timers::Retry};
 
 use crate::engine::EngineError;
@@ -40,6 +41,15 @@ impl CallError {
     fn code(&self) -> Option<Code> {
         let Self::Node(ClientError::Refused(problem)) = self else { return None };
         Some(problem.code)
+    }
+}
+
+impl From<Refusal> for CallError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Differs(problem) => Self::Node(ClientError::Refused(problem)),
+            other => Self::Other(other.to_string()),
+        }
     }
 }
 

@@ -1,5 +1,11 @@
-//! The keys by which the plugin finds its endpoints in netnode.
+//! The keys by which the plugin finds its endpoints in netnode, and the request that creates one.
 
+use netnode_api::endpoints::AttachEndpoint;
+
+/// The network namespace of the host itself.
+pub(crate) const HOST_NETNS: &str = "host";
+/// The start of the names of the endpoints that netnode creates for a host itself.
+pub(crate) const HOST_ENDPOINT_PREFIX: &str = "host-";
 /// The key prefix of endpoints that belong to Docker.
 pub const KEY: &str = "docker:";
 /// The key prefix of endpoints that reserve addresses.
@@ -18,4 +24,16 @@ pub(crate) fn reservation_key(network: &str, mac: &str) -> String {
 /// The name of an endpoint until its container is known.
 pub(crate) fn placeholder_name(endpoint: &str) -> String {
     format!("docker-{}", endpoint.get(..12).unwrap_or(endpoint))
+}
+
+/// The request for an endpoint whose interface stays on the host until Docker moves it. `mac` may be empty.
+pub(crate) fn attach_request(network: &str, key: &str, mac: &str) -> AttachEndpoint {
+    AttachEndpoint {
+        network: network.to_owned(),
+        mac: Some(mac.to_owned()).filter(|mac| !mac.is_empty()),
+        netns: HOST_NETNS.to_owned(),
+        key: Some(key.to_owned()),
+        hand_over: true,
+        ..AttachEndpoint::default()
+    }
 }

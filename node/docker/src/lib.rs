@@ -1,8 +1,23 @@
 //! Docker's remote network and IPAM drivers, which let `docker run --network` attach containers to cluster
 //! networks.
 //!
-//! `Plugin` routes Docker's requests (`driver`) and events (`events`, `containers`) to these components. Each
-//! component owns its state and its lock, and borrows `Env`. Components never call `Plugin` or each other.
+//! `netnode_lifecycle` decides which networks and names should exist. This crate fetches its input, and applies the
+//! result. Each module uses only the modules below it.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `containers` | Docker's requests and events for containers: their endpoints, names and policies |
+//! | `networks` | subnets and addresses, and keeping Docker's and the cluster's networks in step |
+//! | `services` | the services of containers, their backends and their published ports |
+//! | `env`, `state`, `tables` | settings and clients, and the plugin's state on disk and in cluster tables |
+//! | `inventory` | the inspected containers, for DNS, port publishing and `discovery` |
+//! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
+//! | `labels`, `health` | interpreting a container's labels and state |
+//! | `engine`, `protocol`, `socket` | a client for the Docker Engine API, and the plugin's socket and request types |
+//! | `keys`, `notes`, `error`, `panics` | the keys of endpoints, diagnostics, and handling failures |
+//!
+//! `Plugin` routes requests and events to these components. Each component owns its state and its lock, and borrows
+//! `Env`. Components never call `Plugin` or each other.
 //!
 //! | Component | Responsibility | Lock |
 //! | --- | --- | --- |
@@ -12,26 +27,6 @@
 //! | `Services` | finding and creating services | one choice of virtual addresses at a time |
 //! | `Publisher` | publishing the ports from a label | one publication at a time |
 //! | `Starting` | the weights of backends whose health check has not passed yet | its list of backends |
-//! | `Env` | settings, clients, the state file, notes, the inventory, and the signals that wake the loops | |
-//!
-//! The other modules:
-//!
-//! | Modules | Purpose |
-//! | --- | --- |
-//! | `socket`, `protocol` | the plugin's socket and its request types |
-//! | `ipam`, `keys` | reserving addresses, and the keys of endpoints |
-//! | `gateway` | what a container needs in addition to Docker's gateway |
-//! | `engine` | a client for the Docker Engine API |
-//! | `state`, `tables` | the plugin's state on disk and in cluster tables |
-//! | `networks`, `plan`, `follow`, `replace`, `merge` | mirroring networks between the cluster and Docker |
-//! | `queue`, `container_endpoint`, `backends`, `vips` | scheduling a container's sync, and registering it as a backend |
-//! | `names`, `ports`, `health`, `volumes`, `policy_labels` | interpreting a container's labels and state |
-//! | `copies` | keeping names from a second database on the networks of `netdbctl compose` |
-//! | `review`, `usage` | tracking which hosts use a service, and removing unused services |
-//! | `inventory` | the inspected containers, for DNS, port publishing and `discovery` |
-//! | `discovery` | the contents of the read-only Docker API that shows the containers of all hosts |
-//! | `notes`, `deploy_labels`, `differences`, `failed_restarts`, `lookup` | diagnostics |
-//! | `error`, `panics` | handling failures |
 //!
 //! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
 //! as a task for the whole life of the process, because Docker starts no containers while it waits for a
@@ -41,55 +36,25 @@
     allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)
 )]
 
-mod access;
-mod admission;
-mod backends;
-mod container_endpoint;
 mod containers;
-mod copies;
-mod deploy_labels;
-mod differences;
 pub mod discovery;
-mod driver;
 mod engine;
 mod env;
 mod error;
-mod events;
-mod failed_restarts;
-mod follow;
-mod gateway;
-mod hand_over;
 mod health;
 mod inventory;
-mod ipam;
 mod keys;
-mod leave;
-mod lookup;
-mod merge;
-mod names;
+mod labels;
 mod networks;
 mod notes;
 mod panics;
-mod plan;
-mod policy_labels;
-mod ports;
 mod protocol;
-mod publish;
-mod queue;
-mod reattach;
-mod registry;
-mod replace;
-mod review;
 mod services;
 mod socket;
-mod starting;
 mod state;
 mod tables;
 #[cfg(test)]
 mod tests;
-mod usage;
-mod vips;
-mod volumes;
 
 use std::{
     convert::Infallible,
@@ -104,31 +69,31 @@ use netnode_runtime::{state_dir::StateEntry, timers::until_ok};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use access::Policies;
-pub use differences::{Difference, check_networks};
+use containers::{access::Policies, hand_over::HandOvers};
+pub use containers::{
+    events::FORGOTTEN_AFTER,
+    failed_restarts::failed_restarts,
+    lookup::{FoundContainer, find_container, running_containers},
+};
 pub use engine::DnsSettings;
 use env::Env;
 use error::Result;
-pub use events::FORGOTTEN_AFTER;
-pub use failed_restarts::failed_restarts;
-pub use follow::CLAIMS_TABLE;
-use hand_over::HandOvers;
 pub use inventory::{
-    BoundRange, DockerPort, Index, Inventory, LocalContainer, Resolution, Resolver,
+    BoundRange, DockerPort, Index, Inventory, Listing, LocalContainer, Resolution, Resolver,
 };
 pub use keys::KEY;
-pub use leave::remove_networks;
-pub use lookup::{FoundContainer, find_container, running_containers};
-pub use networks::PROVISIONAL_PREFIX;
+pub use labels::policy::{CheckRules, ignored_network_labels};
+pub use netnode_lifecycle::{cluster::CLAIMS_TABLE, docker::PROVISIONAL_PREFIX};
+pub use networks::{
+    differences::{Difference, check_networks},
+    leave::remove_networks,
+};
+use networks::{follow::follow_networks, ipam, registry::Registry, removal};
 pub use notes::{Note, Notes};
-pub use policy_labels::{CheckRules, ignored_network_labels};
 use protocol::read;
-use publish::Publisher;
-use registry::Registry;
-use services::Services;
+pub use services::usage::{USAGE, Usages, listed_as};
+use services::{catalog::Services, publish::Publisher, starting::Starting};
 use socket::PluginSocket;
-use starting::Starting;
-pub use usage::{USAGE, Usages, listed_as};
 
 /// The delay between attempts to bind the plugin socket.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -204,7 +169,7 @@ pub async fn run(config: Config) -> Infallible {
     };
     tokio::join!(
         serve,
-        follow::follow_networks(&plugin.env, &plugin.registry),
+        follow_networks(&plugin.env, &plugin.registry),
         plugin.clone().follow_containers(),
         config.inventory.save_on_change(&descriptions)
     );
@@ -287,16 +252,16 @@ impl Plugin {
             "NetworkDriver.CreateNetwork" => registry.create(env, read(body)?).await?,
             "NetworkDriver.DeleteNetwork" => {
                 let protocol::DeleteNetwork { network_id } = read(body)?;
-                follow::delete_network(env, &network_id).await?;
+                removal::delete_network(env, &network_id).await?;
             }
             "NetworkDriver.CreateEndpoint" => return self.create_endpoint(&read(body)?).await,
             "NetworkDriver.Join" => return self.join(read(body)?).await,
             "NetworkDriver.Leave" => self.leave(&read(body)?).await?,
             "NetworkDriver.DeleteEndpoint" => self.delete_endpoint(&read(body)?).await?,
-            "IpamDriver.RequestPool" => return registry.request_pool(env, read(body)?).await,
+            "IpamDriver.RequestPool" => return registry.pools.request_pool(env, read(body)?).await,
             "IpamDriver.ReleasePool" => {
                 let protocol::ReleasePool { pool_id } = read(body)?;
-                registry.release_pool(env, &pool_id).await;
+                registry.pools.release_pool(env, &pool_id).await;
             }
             "IpamDriver.RequestAddress" => {
                 let address = ipam::request_address(env, registry, &read(body)?).await?;

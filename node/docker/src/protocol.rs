@@ -2,57 +2,29 @@
 //!
 //! Unknown fields are ignored, and `null` is treated as an empty value.
 
-use std::collections::BTreeMap;
+use netnode_lifecycle::{
+    docker::{Options, or_default, text},
+    ids::DockerId,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::{Value, json};
 
-use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
-use serde_json::{Map, Value, json};
-
-/// Options set by Docker or by the user.
-pub(crate) type Options = Map<String, Value>;
-
-/// The key under which Docker nests the user's options (`docker network create -o`).
-pub(crate) const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
 /// The `RequestAddress` option that holds the container's MAC address.
 pub(crate) const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
 const REQUEST_ADDRESS_TYPE: &str = "RequestAddressType";
 const GATEWAY: &str = "com.docker.network.gateway";
 
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct CreateNetwork {
-    #[serde(rename = "NetworkID")]
-    pub(crate) network_id: String,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) options: Options,
-    #[serde(rename = "IPv4Data", deserialize_with = "or_default")]
-    pub(crate) v4: Vec<Pool>,
-    #[serde(rename = "IPv6Data", deserialize_with = "or_default")]
-    pub(crate) v6: Vec<Pool>,
-}
-
-/// A subnet as allocated by the network's IPAM driver.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Pool {
-    pub(crate) address_space: String,
-    #[serde(rename = "Pool")]
-    pub(crate) subnet: String,
-    pub(crate) gateway: String,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) aux_addresses: BTreeMap<String, String>,
-}
-
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct DeleteNetwork {
     #[serde(rename = "NetworkID")]
-    pub(crate) network_id: String,
+    pub(crate) network_id: DockerId,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct CreateEndpoint {
     #[serde(rename = "NetworkID")]
-    pub(crate) network_id: String,
+    pub(crate) network_id: DockerId,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -75,7 +47,7 @@ pub(crate) struct Interface {
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Join {
     #[serde(rename = "NetworkID")]
-    pub(crate) network_id: String,
+    pub(crate) network_id: DockerId,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
     pub(crate) sandbox_key: String,
@@ -122,11 +94,6 @@ pub(crate) struct ReleasePool {
     pub(crate) pool_id: String,
 }
 
-/// Returns a string option, or an empty string if it is missing.
-pub(crate) fn text<'a>(options: &'a Options, name: &str) -> &'a str {
-    options.get(name).and_then(Value::as_str).unwrap_or_default()
-}
-
 /// Parses a request body. Docker shows the error to its user.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     if body.trim_ascii().is_empty() {
@@ -142,28 +109,21 @@ pub(crate) fn error_response(method: &str, why: &str) -> Value {
     if method.starts_with("IpamDriver.") { json!({ "Error": why }) } else { json!({ "Err": why }) }
 }
 
-/// Deserialises `null` as the default value.
-pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Default + Deserialize<'de>,
-{
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
+    use netnode_lifecycle::docker::CreateRequest;
+
     use super::*;
 
     #[test]
     fn null_and_empty_fields_parse_as_defaults() {
-        let request: CreateNetwork =
+        let request: CreateRequest =
             read(br#"{"NetworkID":"a","Options":null,"IPv4Data":null,"New":7}"#).unwrap();
-        assert_eq!(request, CreateNetwork { network_id: "a".into(), ..CreateNetwork::default() });
+        assert_eq!(request, CreateRequest { network_id: "a".into(), ..CreateRequest::default() });
         let request: AddressRequest =
             read(br#"{"PoolID":"p","Address":"","Options":null}"#).unwrap();
         assert!(!request.is_gateway());
-        let message = read::<CreateNetwork>(b"").unwrap_err();
+        let message = read::<CreateRequest>(b"").unwrap_err();
         assert!(message.contains("try again"), "{message}");
     }
 

@@ -7,17 +7,11 @@ use futures_util::future::join_all;
 use netnode_api::{
     node::MemberState,
     rows::{Lifetime, Row, RowQuery},
-    services::Service,
 };
 use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
-use crate::{
-    engine::EngineError,
-    env::Env,
-    error::Result,
-    usage::{USAGE, Usages, listed_as},
-};
+use crate::{engine::EngineError, env::Env, error::Result};
 
 /// The gossip scope that every node replicates.
 const CLUSTER_SCOPE: &str = "_cluster";
@@ -74,26 +68,12 @@ pub(crate) async fn departure_check(env: &Env) -> Result<impl Fn(&str) -> bool> 
     Ok(move |node: &str| is_synced && !members.contains(node))
 }
 
-/// The nodes whose engines have containers of a service, running or not.
-pub(crate) async fn nodes_using(env: &Env, service: &Service) -> Result<Vec<String>> {
-    let name = listed_as(&service.name, &service.labels);
-    Ok(usages(env, &format!("{name}/")).await?.nodes(name, &service.network))
-}
-
 /// The name of an unreachable host among `nodes`.
 pub(crate) async fn absent_host(env: &Env, nodes: &[String]) -> Result<Option<String>> {
     let mut hosts = env.node.members().await?.into_iter().filter(|it| nodes.contains(&it.id));
     Ok(hosts
         .find(|it| !matches!(it.state, MemberState::Alive | MemberState::Left))
         .map(|it| it.name.unwrap_or(it.id)))
-}
-
-pub(crate) async fn usages(env: &Env, prefix: &str) -> Result<Usages> {
-    let mut usages = Usages::default();
-    for row in rows(env, USAGE, prefix).await? {
-        usages.add(&row.key.0, &row.value.0);
-    }
-    Ok(usages)
 }
 
 fn query(table: &str, prefix: &str) -> RowQuery {

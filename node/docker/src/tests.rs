@@ -3,6 +3,7 @@
 use std::fs;
 
 use netnode_api::{endpoints::Endpoint, paths};
+use netnode_lifecycle::stored::{Link, StoredNetwork};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
@@ -138,9 +139,13 @@ pub(crate) fn host() -> (TempDir, Config) {
         api: folder.path().join("docker.sock"),
         check_rules: |_| panic!("injected"),
     };
-    let network = state::StoredNetwork { network: Some("n1".into()), ..Default::default() };
-    fs::write(&config.state, json!({ "networks": { "d1": network } }).to_string()).unwrap();
+    fs::write(&config.state, json!({ "networks": { "d1": linked_network() } }).to_string())
+        .unwrap();
     (folder, config)
+}
+
+pub(crate) fn linked_network() -> StoredNetwork {
+    StoredNetwork { link: Link::Linked("net".into(), "n1".into()), ..StoredNetwork::default() }
 }
 
 /// Docker with the running container `c1`, whose endpoint on `d1` is `e1`.

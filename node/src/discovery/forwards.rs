@@ -10,7 +10,10 @@ use std::{
 };
 
 use netdb::Stopped;
-use netnode_docker::discovery::{Departures, Forward, Listing};
+use netnode_docker::{
+    Listing,
+    discovery::{Departures, Forward},
+};
 use netnode_plan::{
     host::{
         lb::{Kept, Spread},

@@ -27,7 +27,10 @@ use std::{
 };
 
 use netdb::NetDb;
-use netnode_docker::discovery::{Listing, LocalNetwork, View};
+use netnode_docker::{
+    Listing,
+    discovery::{LocalNetwork, View},
+};
 use netnode_plan::records::NetworkId;
 use tokio::sync::watch;
 

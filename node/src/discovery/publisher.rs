@@ -18,7 +18,7 @@ use netnode_api::{
     doctor::Cause,
     files::{self, Fsync},
 };
-use netnode_docker::discovery::Listing;
+use netnode_docker::Listing;
 use netnode_plan::{host::planner::Locals, records::NetworkId};
 use tokio::{sync::watch, time::sleep};
 

@@ -10,7 +10,10 @@ use std::{
 use futures_util::FutureExt;
 use ipnet::IpNet;
 use netdb::{NetDb, NodeId, OwnerState, Stopped, Watch};
-use netnode_docker::discovery::{Attachment, Container, Listing, Placement, View};
+use netnode_docker::{
+    Listing,
+    discovery::{Attachment, Container, Placement, View},
+};
 use netnode_plan::{host::planner::seen_as, records::NetworkId};
 use tokio::{
     sync::watch,

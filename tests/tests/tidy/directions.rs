@@ -19,16 +19,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("netnode-fix", &[]),
     ("netnode-values", &[]),
     ("netnode-plan", &["netdb-core", "netdb-gossip-core", "netnode-fix", "netnode-values"]),
-    ("netdb-sim", &["netdb-core", "netdb-gossip-core", "netnode-plan"]),
+    (
+        "netdb-sim",
+        &["netdb-core", "netdb-gossip-core", "netnode-api", "netnode-lifecycle", "netnode-plan"],
+    ),
     ("netnode-kernel", &["netnode-plan"]),
     // The DNS server needs no tables, because its caller supplies all names.
     ("netnode-dns", &["netnode-values"]),
     ("netnode-api", &["netnode-fix", "netnode-values"]),
     ("netnode-version", &[]),
-    ("netnode-cli", &["netnode-api", "netnode-version"]),
+    ("netnode-lifecycle", &["netnode-api"]),
+    ("netnode-cli", &["netnode-api", "netnode-lifecycle", "netnode-version"]),
     ("netnode-cni", &["netnode-api"]),
     ("netnode-runtime", &["netnode-api"]),
-    ("netnode-docker", &["netnode-api", "netnode-runtime"]),
+    ("netnode-docker", &["netnode-api", "netnode-lifecycle", "netnode-runtime"]),
     (
         "netnode",
         &[
@@ -180,7 +184,8 @@ fn sans_io_core_crates_depend_on_no_io_or_os_crates() {
 #[test]
 fn sans_io_core_crates_are_no_std() {
     let workspace = Workspace::read();
-    for core in CORES {
+    // `netnode-lifecycle` links I/O crates through the API's client, of which it uses only the types.
+    for core in CORES.iter().chain(&["netnode-lifecycle"]) {
         let package = workspace.0.iter().find(|package| package.name == *core).unwrap();
         let top = fs::read_to_string(root().join(&package.folder).join("src/lib.rs")).unwrap();
         assert!(top.lines().any(|line| line == "#![no_std]"), "{core} lacks #![no_std]");

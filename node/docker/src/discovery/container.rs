@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     engine::{self, ListedPort},
-    names,
+    labels::names,
 };
 
 /// The maximum number of entries in [`Description::ports`]. Proxies use the lowest port, and a range can have
@@ -133,7 +133,7 @@ impl Description {
         matches!(self.status.as_str(), "running" | "paused" | "restarting")
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.status == "running"
     }
 

@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use netnode_lifecycle::docker::COMPOSE_PROJECT;
+
 use super::Description;
-use crate::names::{COMPOSE_PROJECT, COMPOSE_SERVICE};
+use crate::labels::names::COMPOSE_SERVICE;
 
 /// The kinds of object that Traefik discards if two containers define them differently.
 const KINDS: [&str; 4] = ["routers", "services", "middlewares", "stores"];
@@ -82,7 +84,7 @@ fn split_key(key: &str) -> Option<(String, String)> {
 }
 
 /// The program name of the reverse proxy from which the container's labels request a route.
-pub(super) fn wanted_proxy(container: &Description) -> Option<&'static str> {
+pub(crate) fn wanted_proxy(container: &Description) -> Option<&'static str> {
     if is_enabled(container) == Some(true) || !Definitions::of(container).routes.is_empty() {
         return Some("traefik");
     }

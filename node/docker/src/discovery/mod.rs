@@ -6,7 +6,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `container` | the fields of a container that readers may see |
-//! | `listing` | this host's containers and networks |
+//! | `network` | the same for a network |
 //! | `labels` | the labels that make two containers replicas, or put them in conflict |
 //! | `view` | merges the containers of all hosts |
 //! | `departures` | bridges the time until a proxy notices that a container is gone |
@@ -17,7 +17,7 @@ mod departures;
 mod filters;
 pub mod json;
 mod labels;
-mod listing;
+mod network;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -25,5 +25,6 @@ mod view;
 pub use container::{Attachment, Container, Description, Placement};
 pub use departures::{Departures, Forward};
 pub use filters::Filters;
-pub use listing::{Listing, LocalNetwork};
+pub(crate) use labels::wanted_proxy;
+pub use network::LocalNetwork;
 pub use view::{Conflict, View};

@@ -21,6 +21,10 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Response, StatusCode, body::Incoming};
 use netnode_api::http;
+use netnode_lifecycle::{
+    docker::{EngineNetwork, Spec},
+    ids::DockerId,
+};
 use netnode_runtime::{lock, tasks::spawn_blocking};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -29,10 +33,13 @@ use tokio::{net::UnixStream, time::timeout};
 
 pub use dns::DnsSettings;
 pub(crate) use objects::{
-    Actor, Container, ContainerNetwork, ContainerSummary, EngineNetwork, Event, Ipam, IpamConfig,
-    ListedPort, Mount, NetworkSettings, Spec,
+    Actor, Container, ContainerNetwork, ContainerSummary, Event, ListedPort, Mount, NetworkSettings,
 };
 
+/// The network that Docker creates for the outbound traffic of a plugin's containers.
+pub(crate) const GATEWAY_NETWORK: &str = "docker_gwbridge";
+/// How long a request waits for an engine that may still be starting.
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The request timeout. It is long because inspecting a starting container blocks until the container has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -109,7 +116,7 @@ impl Engine {
         &self,
         driver: &str,
         spec: &Spec,
-    ) -> Result<String, EngineError> {
+    ) -> Result<DockerId, EngineError> {
         #[derive(Serialize)]
         #[serde(rename_all = "PascalCase")]
         struct Create<'a> {
@@ -121,7 +128,7 @@ impl Engine {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Created {
-            id: String,
+            id: DockerId,
         }
         let body = serde_json::to_vec(&Create { driver, check_duplicate: true, spec })?;
         let response = self.exchange(Method::POST, "/networks/create", Some(body)).await?;

@@ -3,77 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use netnode_api::values::published::{Bind, Front, Published};
-use serde::{Deserialize, Serialize};
-
-use crate::protocol::or_default;
-
-/// A Docker network's configuration, in enough detail to recreate the network on another host.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Spec {
-    pub(crate) name: String,
-    pub(crate) internal: bool,
-    /// Absent before Docker 28, where every network has IPv4.
-    #[serde(rename = "EnableIPv4", skip_serializing_if = "Option::is_none")]
-    pub(crate) enable_v4: Option<bool>,
-    #[serde(rename = "EnableIPv6")]
-    pub(crate) enable_v6: bool,
-    pub(crate) attachable: bool,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) options: BTreeMap<String, String>,
-    #[serde(rename = "IPAM")]
-    pub(crate) ipam: Ipam,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) labels: BTreeMap<String, String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Ipam {
-    pub(crate) driver: String,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) options: BTreeMap<String, String>,
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) config: Vec<IpamConfig>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct IpamConfig {
-    pub(crate) subnet: String,
-    #[serde(rename = "IPRange", skip_serializing_if = "String::is_empty")]
-    pub(crate) ip_range: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) gateway: String,
-    #[serde(
-        rename = "AuxiliaryAddresses",
-        deserialize_with = "or_default",
-        skip_serializing_if = "BTreeMap::is_empty"
-    )]
-    pub(crate) aux_addresses: BTreeMap<String, String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(crate) struct EngineNetwork {
-    pub(crate) id: String,
-    pub(crate) driver: String,
-    #[serde(flatten)]
-    pub(crate) spec: Spec,
-    /// The endpoints by container ID. Present only when a single network is inspected.
-    #[serde(deserialize_with = "or_default")]
-    pub(crate) containers: BTreeMap<String, NetworkEndpoint>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(crate) struct NetworkEndpoint {
-    #[serde(rename = "EndpointID")]
-    pub(crate) endpoint_id: String,
-    /// The name of the container.
-    #[serde(rename = "Name")]
-    pub(crate) name: String,
-}
+use netnode_lifecycle::docker::or_default;
+use serde::Deserialize;
 
 /// An entry in Docker's container list. Has fewer details than [`Container`], but is available while the
 /// container starts.

@@ -20,9 +20,11 @@ use crate::{
     discovery::{Attachment, Description, Placement},
     engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
-    names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
-    policy_labels::bypasses,
-    ports,
+    labels::{
+        names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
+        policy::bypasses,
+        ports,
+    },
 };
 
 /// Docker's default network, on which containers have no names.

@@ -9,6 +9,7 @@
 
 mod described;
 mod file;
+mod listing;
 mod resolve;
 #[cfg(test)]
 mod tests;
@@ -21,17 +22,16 @@ use std::{
 
 pub(crate) use described::docker_ports;
 pub use described::{BoundRange, LocalContainer};
+pub use listing::Listing;
 use netnode_api::services::PublishedPort;
+use netnode_lifecycle::docker::EngineNetwork;
 pub use resolve::{Resolution, Resolver};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
 };
 
-use crate::{
-    discovery::{Listing, LocalNetwork},
-    engine::{ContainerSummary, EngineNetwork},
-};
+use crate::{discovery::LocalNetwork, engine::ContainerSummary};
 
 /// The longest time that a starting container waits for netnode to release its ports.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,7 +128,7 @@ impl Inventory {
     ) {
         let networks = all.iter().map(|EngineNetwork { id, driver, spec, .. }| {
             let network = LocalNetwork {
-                id: id.clone(),
+                id: id.to_string(),
                 cluster_id: cluster_id(id),
                 driver: driver.clone(),
                 is_internal: spec.internal,

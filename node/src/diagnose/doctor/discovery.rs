@@ -10,7 +10,10 @@ use std::{
 
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding, Place};
-use netnode_docker::discovery::{Conflict, Container, Listing, View};
+use netnode_docker::{
+    Listing,
+    discovery::{Conflict, Container, View},
+};
 use netnode_plan::records::Feature;
 
 use super::{Inputs, fault, warning, with_command};

@@ -1,9 +1,17 @@
 //! The subcommands of `netdbctl compose`, which change a project that is already on the cluster's networks.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use netnode_api::{
-    client::Client,
-    compose::{Instance, PROJECT_LABEL, Projects},
+    client::{Client, ClientError},
+    compose::Projects,
+    error::Code,
     networks::{DOCKER_LABEL, Network},
+    policies::Policy,
+};
+use netnode_lifecycle::{
+    mirroring::Undo,
+    service_names::{self, Command, Write},
 };
 
 use super::docker;
@@ -23,50 +31,27 @@ pub(super) async fn run(
         Some(name) => name.clone(),
         None => options.files.read()?.0.name,
     };
-    let (ComposeCommand::Promote { service } | ComposeCommand::AllowCopies { service }) = change
-    else {
-        return undo(client, options, &project, projects).await;
+    let (command, service, hosts) = match change {
+        ComposeCommand::Promote { service } => (Command::Promote, service, "this host only"),
+        ComposeCommand::AllowCopies { service } => {
+            (Command::AllowCopies, service, "all hosts that run it")
+        }
+        ComposeCommand::Undo => return undo(client, options, &project, projects).await,
     };
-    let allows_copies = matches!(change, ComposeCommand::AllowCopies { .. });
-    if projects.own(&project).is_none_or(|own| !own.services.contains_key(service)) {
-        return Err(Failure::NotFound(format!(
-            "project {project} has no service {service} on this host. Check the names, or run `netdbctl compose` in \
-             the project's directory first"
-        )));
-    }
-    if !allows_copies {
-        let mut local = projects.instances.iter().filter(|it| it.is_self);
-        let Some(own) =
-            local.find(|it| it.record.project == project && it.record.service == *service)
-        else {
-            return Err(Failure::NotFound(format!(
-                "service {service} has no container with writable volumes on this host. Start it here first"
-            )));
-        };
-        let first = projects.ranking(&own.record).first().map_or(0, |it| it.record.rank);
-        if !options.dry_run {
-            client
-                .store(
-                    &own.host_id,
-                    &Instance { rank: first.saturating_sub(1), ..own.record.clone() },
-                )
-                .await?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
+    let writes = service_names::command(projects, command, (&project, service), now_us)
+        .map_err(|refusal| Failure::NotFound(refusal.to_string()))?;
+    for write in writes.into_iter().filter(|_| !options.dry_run) {
+        match write {
+            Write::Participation(host, row) => client.replace(&host, &row).await?,
+            Write::Instance(host, row) => client.store(&host, &row).await?,
+            Write::EraseInstance(host, row) => client.erase(&host, &row).await?,
         }
     }
-    // Every host's row has the setting, so that it outlasts any one host.
-    for it in projects.participants.iter().filter(|it| it.record.project == project) {
-        let mut record = it.record.clone();
-        record.allowed_copies.remove(service);
-        record.allowed_copies.extend(allows_copies.then(|| service.clone()));
-        if record != it.record && !options.dry_run {
-            client.store(&it.host_id, &record).await?;
-        }
-    }
-    let hosts = if allows_copies { "all hosts that run it" } else { "this host only" };
     Ok(format!("The names of service {service} lead to {hosts}. Open connections are not moved."))
 }
 
-/// Networks are also found by their label, so that a second run completes an interrupted one.
 async fn undo(
     client: &Client,
     options: &Compose,
@@ -74,15 +59,9 @@ async fn undo(
     projects: &Projects,
 ) -> Result<String, Failure> {
     let (own, in_docker) = (projects.own(project), docker::networks()?);
-    let mut rest = projects.clone();
-    rest.participants.retain(|it| !(it.is_expired || (it.is_self && it.record.project == project)));
-    let mut networks = client.networks().await?;
-    networks.retain(|it| {
-        let is_labelled = it.labels.get(PROJECT_LABEL).is_some_and(|it| it == project);
-        (is_labelled || own.is_some_and(|own| own.networks.contains(&it.id)))
-            && !rest.takes_part(&it.id)
-    });
-    let is_affected = |name: &str| networks.iter().any(|it| it.name == name);
+    let all = client.networks().await?;
+    let Undo { from_docker, from_cluster: networks } = Undo::new(project, projects, &all);
+    let is_affected = |name: &str| from_docker.iter().any(|it| it.name == name);
     let local: Vec<_> =
         in_docker.iter().filter(|(name, is_ours)| **is_ours && is_affected(name)).collect();
     for (name, _) in &local {
@@ -96,9 +75,8 @@ async fn undo(
             )));
         }
     }
-    networks.retain(|it| rest.users_of(&it.id).next().is_none());
     for Network { id, name, .. } in &networks {
-        if client.policies(Some(id)).await?.policies.iter().any(|it| it.origin != "label") {
+        if client.policies(Some(id)).await?.policies.iter().any(Policy::belongs_to_network) {
             return Err(Failure::Failed(format!(
                 "network {name} has policy rules that would be lost, so nothing was changed. Save the output of \
                  `netdbctl policy ls`, and remove those rules first"
@@ -121,7 +99,11 @@ async fn undo(
             }
         }
         for network in &networks {
-            remove_from_cluster(client, network).await?;
+            match remove_from_cluster(client, network).await {
+                // The plugin has removed the network or one of its services first.
+                Err(ClientError::Refused(it)) if it.code == Code::NotFound => {}
+                removed => removed?,
+            }
         }
     }
     Ok(format!(
@@ -131,7 +113,7 @@ async fn undo(
     ))
 }
 
-async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), Failure> {
+async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), ClientError> {
     for service in client.services().await?.iter().filter(|it| it.network == network.id) {
         if service.labels.contains_key(DOCKER_LABEL)
             && service.backends.is_none_or(|it| it.all == 0)
@@ -139,5 +121,5 @@ async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), F
             client.remove_service(&service.id).await?;
         }
     }
-    Ok(client.remove_network(&network.id).await?)
+    client.remove_network(&network.id).await
 }

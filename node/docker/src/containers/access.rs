@@ -1,0 +1,222 @@
+//! Applies a container's network policy before the container can send or receive a packet.
+//!
+//! Docker passes no labels to plugins, and holds the container's lock during `Join`. Inspecting a network and
+//! listing containers don't take that lock, so `Join` finds the labels that way.
+//!
+//! A starting engine restarts containers before it serves its API. If rules may apply to such a container, its
+//! endpoint is pending until the container's first sync.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use netnode_api::{
+    endpoints::{ChangeEndpoint, Endpoint},
+    policies::EndpointPolicy,
+};
+use netnode_lifecycle::docker::EngineNetwork;
+use tokio::time::timeout;
+
+use crate::{
+    containers::deploy_labels::DeployLabels,
+    engine::{Container, ContainerSummary, PING_TIMEOUT},
+    env::Env,
+    error::{Result, ignore_not_found},
+    keys::endpoint_key,
+    labels::{
+        names::{EGRESS_LABEL, Labels, dns_names},
+        policy::LabelPolicy,
+    },
+    notes::Note,
+    protocol::Join,
+    services::endpoint::ContainerEndpoint,
+    tables,
+};
+
+/// The tables of rules from `netdbctl policy`.
+const RULES_TABLE: &str = "policy-rules";
+const KEPT_RULES_TABLE: &str = "kept-policy-rules";
+/// How long `Join` waits for the labels. Docker abandons the request after 30 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of asking Docker's API about a joining endpoint.
+pub(crate) struct Joining {
+    pub(crate) container: Option<ContainerSummary>,
+    /// Whether the API answers at all.
+    is_serving: bool,
+}
+
+impl Joining {
+    pub(crate) async fn look_up(env: &Env, join: &Join) -> Self {
+        let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
+        let container = if is_serving {
+            timeout(LOOKUP_TIMEOUT, joining_container(env, join)).await.ok().flatten()
+        } else {
+            None
+        };
+        Self { container, is_serving }
+    }
+}
+
+/// Derives and applies the policies of containers.
+#[derive(Debug, Default)]
+pub(crate) struct Policies {
+    pub(crate) deploy_labels: DeployLabels,
+}
+
+impl Policies {
+    /// Returns the policy of a joining endpoint, unless the endpoint already has it. Fails if the container could
+    /// bypass its rules.
+    pub(crate) async fn admit(
+        &self,
+        env: &Env,
+        join: &Join,
+        endpoint: &Endpoint,
+        Joining { container, is_serving }: &Joining,
+    ) -> Result<Option<EndpointPolicy>> {
+        let key = endpoint_key(&join.endpoint_id);
+        let policy = if let Some(container) = container {
+            let ContainerSummary { id, labels, .. } = container;
+            let mut policy = self.label_policy(env, id, labels).await.policy;
+            check_other_networks(env, container, &policy).await?;
+            self.remember_rules(env, id, labels, &policy).await?;
+            if tables::has_rows(env, RULES_TABLE).await?
+                || tables::has_rows(env, KEPT_RULES_TABLE).await?
+            {
+                add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
+                // Block all traffic of a starting container that has several networks until its rules are known. Docker
+                // gives it external connectivity (the gateway bridge) after the first `Join`, but its rules may belong
+                // to a network that it joins later.
+                policy.pending = !container.is_running()
+                    && container.network_settings.networks.len() > 1
+                    && env.state.is_overlay(&join.network_id);
+            }
+            policy
+        } else if env.state.is_overlay(&join.network_id)
+            && (*is_serving || may_have_rules(env, endpoint).await?)
+        {
+            let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
+                        this persists, check the `docker_engine` setting";
+            env.notes.set(&key, &endpoint.name, vec![Note::warning(note)]);
+            EndpointPolicy { pending: true, ..EndpointPolicy::default() }
+        } else {
+            EndpointPolicy::default()
+        };
+        Ok(Some(policy).filter(|policy| *policy != endpoint.policy))
+    }
+
+    /// Sets the network policy of a running container's endpoint. This also unblocks an endpoint whose traffic was
+    /// dropped while its rules were unknown.
+    pub(crate) async fn update_policy(
+        &self,
+        env: &Env,
+        Container { id, name, config, .. }: &Container,
+        ContainerEndpoint { key, endpoint, .. }: &ContainerEndpoint,
+        mut policy: EndpointPolicy,
+    ) -> Result<()> {
+        let remembered = self.remember_rules(env, id, &config.labels, &policy).await;
+        add_name(env, &mut policy, (name, &config.labels), endpoint).await?;
+        if policy != endpoint.policy {
+            let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
+            ignore_not_found(env.node.change_endpoint(key, &change).await)?;
+        }
+        remembered
+    }
+
+    pub(crate) async fn label_policy(&self, env: &Env, id: &str, labels: &Labels) -> LabelPolicy {
+        LabelPolicy::new(labels, &self.misplaced_labels(env, id, labels).await, env.check_rules)
+    }
+
+    /// Records on disk that a container has rules. When Docker next starts, it restarts containers before its API can
+    /// report their labels.
+    async fn remember_rules(
+        &self,
+        env: &Env,
+        id: &str,
+        labels: &Labels,
+        policy: &EndpointPolicy,
+    ) -> Result<()> {
+        if policy.has_rules() {
+            let misplaced = self.misplaced_labels(env, id, labels).await;
+            env.state.change(|all| all.restricted.insert(id.to_owned(), misplaced.clone()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the keys of netnode labels that the container's Compose file has only under `deploy.labels`, where they
+    /// have no effect. Keys saved earlier in the state file take precedence over the Compose file, so that moving that
+    /// file never lifts the container's restrictions.
+    async fn misplaced_labels(&self, env: &Env, id: &str, labels: &Labels) -> BTreeSet<String> {
+        match env.state.misplaced_labels(id) {
+            Some(stored) => stored,
+            None => self.deploy_labels.misplaced(id, labels).await,
+        }
+    }
+}
+
+/// Finds the container that is joining a network. It is looked up by name, because until `Join` returns, Docker lists
+/// the endpoint with the container's name but without the container's ID.
+async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
+    let endpoints = env.engine.network(&join.network_id).await.ok()?.containers;
+    let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
+    env.engine.container_named(&endpoint.name).await.ok()?
+}
+
+/// Refuses to start a new container that has egress rules and is also on a non-internal network of another driver,
+/// through which it could bypass those rules. A container that has run before must still be able to restart, so
+/// `doctor` reports it instead.
+async fn check_other_networks(
+    env: &Env,
+    container: &ContainerSummary,
+    policy: &EndpointPolicy,
+) -> Result<()> {
+    let allows_all = |list: &str| list.split([',', ' ']).any(|it| it.eq_ignore_ascii_case("any"));
+    let joined = &container.network_settings.networks;
+    if !container.is_new() || joined.len() < 2 || policy.egress.as_deref().is_none_or(allows_all) {
+        return Ok(());
+    }
+    let all = env.engine.networks().await?;
+    let is_joined = |it: &&EngineNetwork| {
+        joined
+            .iter()
+            .any(|(name, on)| it.id == on.network_id || it.id == *name || it.spec.name == *name)
+    };
+    let Some(exit) =
+        all.iter().filter(is_joined).find(|it| it.driver != env.driver && !it.spec.internal)
+    else {
+        return Ok(());
+    };
+    Err(format!(
+        "the label {EGRESS_LABEL} of container {} can't be enforced, because the container is also on network {}, \
+         through which it could reach any destination. Remove the container from that network, or remove the \
+         label",
+        container.name(),
+        exit.spec.name
+    )
+    .into())
+}
+
+/// Whether any policy rules exist that might apply to this endpoint. Used when Docker's API can't tell which container
+/// the endpoint belongs to.
+async fn may_have_rules(env: &Env, endpoint: &Endpoint) -> Result<bool> {
+    if !env.state.snapshot().restricted.is_empty() || tables::has_rows(env, RULES_TABLE).await? {
+        return Ok(true);
+    }
+    let network = env.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
+    Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
+}
+
+/// Adds the container's name to the names by which policy rules match this endpoint, in case the endpoint itself has a
+/// different name.
+async fn add_name(
+    env: &Env,
+    policy: &mut EndpointPolicy,
+    (container, labels): (&str, &Labels),
+    endpoint: &Endpoint,
+) -> Result<()> {
+    let name = dns_names((container, ""), labels, &[], &env.local_node().await?.name).name;
+    if let Err(at) = policy.services.binary_search(&name)
+        && name != endpoint.name
+    {
+        policy.services.insert(at, name);
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! The network driver, which maps Docker's endpoints to netnode's. `registry` handles its networks.
+//!
+//! netnode creates a veth pair and hands one end to Docker, which moves it into the sandbox, renames it and
+//! assigns its addresses. The `Join` response has no gateway, so Docker also connects the container to its
+//! own gateway bridge for egress and published ports. With a gateway of ours, Docker would leave `ports:` to
+//! the plugin, and `docker ps` and `docker port` could not show them.
+
+use netnode_api::{
+    client::ClientError,
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint},
+    values::Driver,
+};
+use netnode_lifecycle::{docker::strip_prefix_len, stored::Role};
+use serde_json::{Value, json};
+
+use crate::{
+    Plugin,
+    containers::{access::Joining, gateway, sync::register_early},
+    env::Env,
+    error::{Result, ignore_not_found, is_not_found},
+    keys::{HOST_NETNS, attach_request, endpoint_key, placeholder_name, reservation_key},
+    protocol::{CreateEndpoint, EndpointRequest, Interface, Join},
+    services::copies::may_be_copy,
+};
+
+impl Plugin {
+    pub(crate) async fn create_endpoint(&self, request: &CreateEndpoint) -> Result<Value> {
+        let Self { env, registry, .. } = self;
+        let _no_merge = registry.prepare_endpoint(env, &request.network_id).await;
+        let network = registry.register(env, &request.network_id).await?;
+        let endpoint = match attach_endpoint(env, &network, request).await {
+            // The network was removed from the cluster, but a Docker container still needs it. Recreate it.
+            Err(error) if is_not_found(&error) => {
+                let network = registry.register_again(env, &request.network_id, &network).await?;
+                attach_endpoint(env, &network, request).await?
+            }
+            entered => entered?,
+        };
+        let Interface { address, address_v6, mac_address } = &request.interface;
+        let of_family = |v6: bool, given: &str| {
+            let own = endpoint.addresses().find(|own| own.addr().is_ipv6() == v6);
+            own.filter(|_| given.is_empty()).map(|own| own.to_string()).unwrap_or_default()
+        };
+        let interface = Interface {
+            address: of_family(false, address),
+            address_v6: of_family(true, address_v6),
+            mac_address: if mac_address.is_empty() { endpoint.mac.clone() } else { String::new() },
+        };
+        Ok(json!({ "Interface": interface }))
+    }
+
+    pub(crate) async fn join(&self, request: Join) -> Result<Value> {
+        let key = endpoint_key(&request.endpoint_id);
+        let endpoint = self.env.node.endpoint(&key).await?;
+        let joining = Joining::look_up(&self.env, &request).await;
+        let container = joining.container.as_ref();
+        let policy = self.policies.admit(&self.env, &request, &endpoint, &joining).await?;
+        let rules = ChangeEndpoint {
+            require_enforcement: policy.is_some(),
+            policy,
+            ..ChangeEndpoint::default()
+        };
+        // An endpoint with aliases already has its names from an earlier `Join`.
+        let unnamed = match container.filter(|_| endpoint.aliases.is_empty()) {
+            Some(it) if may_be_copy(&self.env, it, &request.network_id).await => None,
+            unnamed => unnamed,
+        };
+        register_early(&self.env, &key, unnamed, &rules).await?;
+        let Join { network_id, sandbox_key, .. } = request;
+        gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container).await?;
+        if self.env.state.set_role(&network_id, Role::Own)? {
+            self.env.networks_changed.notify_one();
+        }
+        let known = self.env.state.network(&network_id);
+        // Docker binds the container's published ports after `Join`, so netnode must release those ports first.
+        self.env.inventory.wait_for_port_release().await;
+        self.hand_overs.start(&self.env, key, sandbox_key);
+        if known.is_some_and(|known| known.settings.driver() == Some(Driver::Macvlan)) {
+            // netnode creates the interface in the sandbox itself, and egress uses the physical network.
+            return Ok(json!({ "DisableGatewayService": true }));
+        }
+        Ok(json!({ "InterfaceName": { "SrcName": endpoint.interface, "DstPrefix": "eth" } }))
+    }
+
+    /// Removes netnode's DNS setup and rules from the sandbox before Docker moves the interface out.
+    pub(crate) async fn leave(&self, request: &EndpointRequest) -> Result<()> {
+        let key = endpoint_key(&request.endpoint_id);
+        self.hand_overs.cancel(&key);
+        let change =
+            ChangeEndpoint { netns: Some(HOST_NETNS.to_owned()), ..ChangeEndpoint::default() };
+        ignore_not_found(self.env.node.change_endpoint(&key, &change).await)
+    }
+
+    pub(crate) async fn delete_endpoint(&self, request: &EndpointRequest) -> Result<()> {
+        let key = endpoint_key(&request.endpoint_id);
+        self.hand_overs.cancel(&key);
+        self.env.notes.forget(&key);
+        self.starting.forget(&key);
+        ignore_not_found(self.env.node.remove_endpoint(&key).await)
+    }
+}
+
+/// Creates an endpoint. If netnode's IPAM driver has created a placeholder endpoint to reserve the addresses, takes
+/// over that endpoint instead.
+async fn attach_endpoint(
+    env: &Env,
+    network: &str,
+    request: &CreateEndpoint,
+) -> Result<Endpoint, ClientError> {
+    let Interface { address, address_v6, mac_address } = &request.interface;
+    let key = endpoint_key(&request.endpoint_id);
+    let addresses: Vec<String> = [address, address_v6]
+        .into_iter()
+        .filter(|address| !address.is_empty())
+        .map(|address| strip_prefix_len(address).to_owned())
+        .collect();
+    if !addresses.is_empty() {
+        let reserved = reservation_key(network, mac_address);
+        let change = ChangeEndpoint { key: Some(key.clone()), ..ChangeEndpoint::default() };
+        match env.node.change_endpoint(&reserved, &change).await {
+            Err(error) if is_not_found(&error) => {}
+            taken_over => return taken_over,
+        }
+    }
+    let name = placeholder_name(&request.endpoint_id);
+    let wanted = AttachEndpoint { name, addresses, ..attach_request(network, &key, mac_address) };
+    env.node.attach_endpoint(&wanted).await
+}

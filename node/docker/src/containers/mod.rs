@@ -1,0 +1,13 @@
+//! Handles Docker's requests and events for containers.
+
+pub(crate) mod access;
+mod deploy_labels;
+mod driver;
+pub(crate) mod events;
+pub(crate) mod failed_restarts;
+mod gateway;
+pub(crate) mod hand_over;
+pub(crate) mod lookup;
+mod queue;
+mod review;
+mod sync;

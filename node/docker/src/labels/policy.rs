@@ -1,0 +1,129 @@
+//! Derives a container's network policy from its labels. This module does no I/O.
+//!
+//! A label that is misspelt, misplaced or too long becomes an invalid rule. Unlike `none`, an invalid rule also
+//! closes published ports, which the label may have been meant to restrict.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netnode_api::policies::EndpointPolicy;
+
+use crate::{
+    engine::Container,
+    labels::names::{
+        ALLOW_LABEL, EGRESS_LABEL, Labels, compose_project, intended_label, service_identities,
+    },
+};
+
+/// Returns the first error in a policy's rules, with the name of the label that contains it.
+pub type CheckRules = fn(&EndpointPolicy) -> Option<String>;
+
+/// The daemon's limit for a list of rules, in bytes.
+const MAX_RULES_LEN: usize = 4096;
+
+/// A container's policy, and the mistakes in its labels.
+#[derive(Debug, Default)]
+pub(crate) struct LabelPolicy {
+    pub(crate) policy: EndpointPolicy,
+    pub(crate) mistakes: Vec<String>,
+}
+
+impl LabelPolicy {
+    /// Interprets a container's labels. `misplaced` has the keys that appear only under `deploy.labels`.
+    pub(crate) fn new(labels: &Labels, misplaced: &BTreeSet<String>, check: CheckRules) -> Self {
+        let rules = |label| labels.get(label).filter(|it| it.len() <= MAX_RULES_LEN).cloned();
+        let mut policy = EndpointPolicy {
+            project: compose_project(labels).cloned(),
+            services: service_identities(labels).into_iter().collect(),
+            allow: rules(ALLOW_LABEL),
+            egress: rules(EGRESS_LABEL),
+            pending: false,
+        };
+        let mut mistakes = Vec::from_iter(check(&policy));
+        for (label, list) in [(ALLOW_LABEL, &mut policy.allow), (EGRESS_LABEL, &mut policy.egress)]
+        {
+            let misspelt =
+                labels.keys().find(|key| *key != label && intended_label(key) == Some(label));
+            let (key, mistake, remedy) = if let Some(key) = misspelt {
+                (key.as_str(), "misspelt", format!("Rename it to {label}"))
+            } else if misplaced.contains(label) {
+                (
+                    label,
+                    "misplaced",
+                    "Move it from `deploy.labels` to the service's `labels:`".into(),
+                )
+            } else if list.is_none() && labels.contains_key(label) {
+                (label, "oversized", format!("Shorten it to {MAX_RULES_LEN} bytes"))
+            } else {
+                continue;
+            };
+            *list = Some(format!("({mistake}-label)"));
+            let direction = if label == ALLOW_LABEL { "inbound" } else { "outbound" };
+            mistakes.push(format!(
+                "the label {key} is {mistake}, so {direction} connections are denied. {remedy}"
+            ));
+        }
+        Self { policy, mistakes }
+    }
+}
+
+/// Reports the policy labels of a network, which have no effect there.
+pub fn ignored_network_labels<'a>(
+    network: &'a str,
+    labels: &'a BTreeMap<String, String>,
+) -> impl Iterator<Item = String> + 'a {
+    labels.keys().filter_map(move |key| {
+        let remedy = if key.eq_ignore_ascii_case("netnode.isolate") {
+            "Move it to `driver_opts: { isolate: \"true\" }`, or run `netdbctl policy isolate`"
+        } else {
+            intended_label(key)?;
+            "Move it to the services, or use a `netdbctl policy` command with the subject `any`"
+        };
+        Some(format!("the label {key} of network {network} has no effect. {remedy}. Then recreate the network without the label"))
+    })
+}
+
+/// Describes the container settings that let it bypass policy rules: privileged mode, and mounts that expose Docker's
+/// socket. Its other networks are not considered here. `is_read_only_api` recognises netnode's own socket.
+pub(crate) fn bypasses(
+    container: &Container,
+    is_read_only_api: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let privileged = container
+        .host_config
+        .privileged
+        .then(|| "it is privileged. Remove that setting".to_owned());
+    let sockets = container.mounts.iter().map(|mount| &mount.source).filter(|path| {
+        (path.ends_with("/docker.sock") && !is_read_only_api(path))
+            || ["", "/run", "/var/run"].contains(&path.trim_end_matches('/'))
+    });
+    let sockets = sockets.filter(|path| !path.is_empty()).map(|path| {
+        format!("it controls Docker through the mount of {path}. Remove the mount, or use a socket proxy")
+    });
+    privileged.into_iter().chain(sockets).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::labels::names::KNOWN_LABELS;
+
+    #[test]
+    fn misspelt_policy_label_keys_are_recognised_but_unrelated_keys_are_not() {
+        for key in ["netnode.alow", "NetNode_allow", "netnode.allow.2", "netnode.ingress"] {
+            assert_eq!(intended_label(key), Some(ALLOW_LABEL), "{key}");
+        }
+        assert_eq!(intended_label("netnod.egres"), Some(EGRESS_LABEL));
+        let keys = KNOWN_LABELS.into_iter().chain(["network.allow", "netnode.alias", ""]);
+        assert!(keys.filter_map(intended_label).eq([ALLOW_LABEL, EGRESS_LABEL]));
+    }
+
+    #[test]
+    fn a_rule_list_is_accepted_only_up_to_the_size_limit() {
+        for len in [0, MAX_RULES_LEN, MAX_RULES_LEN + 1] {
+            let labels = [(ALLOW_LABEL.to_owned(), "a".repeat(len))].into();
+            let found = LabelPolicy::new(&labels, &BTreeSet::new(), |_| None);
+            assert_eq!(found.policy.allow.unwrap() == "a".repeat(len), len <= MAX_RULES_LEN);
+            assert_eq!(found.mistakes.is_empty(), len <= MAX_RULES_LEN);
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! Keeps Docker's and the cluster's networks in step, as `netnode_lifecycle` decides.
+
+pub(crate) mod differences;
+pub(crate) mod follow;
+pub(crate) mod ipam;
+pub(crate) mod leave;
+mod merge;
+pub(crate) mod pools;
+mod reattach;
+pub(crate) mod registry;
+pub(crate) mod removal;
+mod snapshot;

@@ -1,0 +1,296 @@
+//! Registers Docker's networks in the cluster, as `netnode_lifecycle::admission` decides.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use netnode_api::networks::{CreateNetwork, Network};
+use netnode_lifecycle::{
+    admission::{self, Admission, Applicant},
+    docker::{CreateRequest, EngineNetwork, Spec, definition, find_by_subnet, wanted_name},
+    ids::{ClusterId, DockerId},
+    stored::{Link, StoredNetwork},
+};
+use netnode_runtime::lock;
+use tokio::sync::{RwLock, RwLockReadGuard};
+
+use crate::{
+    engine::PING_TIMEOUT,
+    env::Env,
+    error::{Result, if_found, ignore_not_found, retry_while_exists},
+    networks::{
+        merge,
+        pools::{Pools, provisional_name},
+        removal::remove_idle_services,
+        snapshot,
+    },
+    tables,
+};
+
+const UNKNOWN_AT_BOOT: &str = "netnode has no record of this network, and Docker's API isn't available yet; run `docker start` once it is";
+/// How long Compose may take to create a network after the last time that Docker listed the bridge which it replaces.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long Docker may take to list a network that it has asked the plugin to create.
+const CREATION_TIMEOUT: Duration = Duration::from_mins(1);
+/// The maximum number of retries when another host is creating the same network.
+const MAX_CREATE_RETRIES: usize = 10;
+/// How long to wait for the claims of other hosts, which may be off, before lost networks are restored.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The networks that are being created or merged.
+#[derive(Debug, Default)]
+pub(crate) struct Registry {
+    pub(crate) pools: Pools,
+    /// The time of each recent request to create a network.
+    creating: std::sync::Mutex<BTreeMap<DockerId, Instant>>,
+    /// The last time that Docker listed each network of another driver, by name.
+    bridges: std::sync::Mutex<BTreeMap<String, Instant>>,
+    /// The name of the cluster network that the plugin is adding to Docker.
+    mirroring: std::sync::Mutex<Option<String>>,
+    /// The IDs of the cluster networks that have the same name as an older network.
+    duplicates: std::sync::Mutex<BTreeSet<ClusterId>>,
+    /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
+    merge_lock: RwLock<()>,
+}
+
+impl Registry {
+    /// Creates the cluster network immediately, so that errors reach the user. Docker reveals the network's
+    /// name only after this call, so a provisional name is used unless an option specifies the name.
+    pub(crate) async fn create(&self, env: &Env, request: CreateRequest) -> Result<()> {
+        let definition = self.pools.pending.complete(definition(&request, &env.driver)?);
+        let has_chosen_subnets = self.pools.pending.has_provisional_subnet(&definition.subnets);
+        let mut known = StoredNetwork { has_chosen_subnets, ..StoredNetwork::new(definition) };
+        if known.name().is_none() {
+            known.link = self.link_unnamed(env, &known.settings).await?;
+        }
+        let id = &request.network_id;
+        lock(&self.creating).insert(id.clone(), Instant::now());
+        env.state.change(|all| all.docker.networks.insert(id.clone(), known.clone()))?;
+        if known.name().is_some()
+            && let Err(error) = self.register(env, id).await
+        {
+            env.state.change(|all| all.docker.networks.remove(id))?;
+            return Err(error);
+        }
+        env.networks_changed.notify_one();
+        Ok(())
+    }
+
+    /// Recognises the plugin's own mirror by its subnet, or else reserves the subnets of the user's network.
+    async fn link_unnamed(&self, env: &Env, settings: &CreateNetwork) -> Result<Link> {
+        let _allocating = self.pools.allocation.lock().await;
+        let all = env.node.networks().await?;
+        let mirroring = lock(&self.mirroring).clone();
+        let reservation = match (find_by_subnet(&all, &settings.subnets), mirroring) {
+            (Some(holder), Some(name)) if holder.name == name => return Ok(Link::Named(name)),
+            (Some(holder), _) => {
+                admission::check_unnamed(holder, &env.engine.networks().await?).map(|()| None)?
+            }
+            (None, Some(_)) => None,
+            (None, None) => {
+                let name = provisional_name(env, &all).await?;
+                let provisional = CreateNetwork { name, compare: true, ..settings.clone() };
+                Some(self.create_in_cluster(env, &provisional).await?.id.as_str().into())
+            }
+        };
+        Ok(Link::Unnamed { reservation })
+    }
+
+    /// The networks that Docker may still be creating.
+    pub(super) fn creating(&self) -> BTreeSet<DockerId> {
+        let mut all = lock(&self.creating);
+        all.retain(|_, since| since.elapsed() < CREATION_TIMEOUT);
+        all.keys().cloned().collect()
+    }
+
+    /// Records the networks of other drivers, and returns the names of those that Docker has had recently.
+    pub(super) fn former_bridges(
+        &self,
+        driver: &str,
+        listed: &[EngineNetwork],
+    ) -> BTreeSet<String> {
+        let (mut all, others) =
+            (lock(&self.bridges), listed.iter().filter(|it| it.driver != driver));
+        all.extend(others.map(|it| (it.spec.name.clone(), Instant::now())));
+        all.retain(|_, at| at.elapsed() < REPLACEMENT_TIMEOUT);
+        all.keys().cloned().collect()
+    }
+
+    /// Returns the ID of the cluster network for a Docker network, and creates the cluster network if
+    /// necessary.
+    pub(crate) async fn register(&self, env: &Env, id: &DockerId) -> Result<ClusterId> {
+        let _allocating = self.pools.allocation.lock().await;
+        let known = match env.state.network(id) {
+            Some(StoredNetwork { link: Link::Linked(_, network), .. }) => {
+                return env.state.ensure_saved(id).map(|()| network);
+            }
+            Some(known) => known,
+            None => recover(env, id).await?,
+        };
+        let network = self.admit(env, id, &known).await?;
+        env.state.change(|all| all.docker.link(id, known.clone(), &network))?;
+        Ok(network.id.as_str().into())
+    }
+
+    async fn admit(&self, env: &Env, id: &DockerId, known: &StoredNetwork) -> Result<Network> {
+        let (mut cluster, mut spec) = (snapshot::cluster(env).await?, None);
+        let mut with_devices: BTreeSet<_> =
+            env.node.devices().await?.into_iter().map(|it| it.network).collect();
+        let mut removed = env.state.networks().removed;
+        loop {
+            let applicant = Applicant {
+                known,
+                spec: spec.as_ref(),
+                with_devices: &with_devices,
+                removed: &removed,
+            };
+            match admission::decide(&cluster, applicant)? {
+                Admission::NeedsSpec => spec = Some(env.engine.network(id).await?.spec),
+                Admission::Replace { old, new } => {
+                    remove_idle_services(env, &old).await?;
+                    env.node.remove_replaced_network(&old).await?;
+                    env.node.create_network(&new).await?;
+                    with_devices.clear();
+                    removed.clear();
+                    cluster = snapshot::cluster(env).await?;
+                }
+                Admission::Join(found) => {
+                    if known.settings.isolates() {
+                        let name = found.name.clone();
+                        env.node
+                            .create_network(&CreateNetwork {
+                                name,
+                                compare: true,
+                                ..known.settings.clone()
+                            })
+                            .await?;
+                    }
+                    return Ok(found.clone());
+                }
+                Admission::Request { reservation, definition } => {
+                    if let Some(reservation) = reservation {
+                        ignore_not_found(env.node.remove_network(reservation).await)?;
+                    }
+                    return self.create_in_cluster(env, &definition).await;
+                }
+            }
+        }
+    }
+
+    /// Registers the Docker networks that have running containers, but were lost with the state file or are newer than a
+    /// restored backup. At the next boot, Docker starts their containers before its API could describe the networks.
+    pub(crate) async fn restore_lost(&self, env: &Env) -> Result<()> {
+        let (all, mut result) = (env.engine.networks().await?, Ok(()));
+        let started = Instant::now();
+        for lost in
+            all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
+        {
+            let found = if_found(env.engine.network(&lost.id).await)?.unwrap_or_default();
+            if found.containers.is_empty() {
+                continue;
+            }
+            env.local_node().await?;
+            while started.elapsed() < SYNC_TIMEOUT && !tables::is_synced(env).await? {
+                tokio::time::sleep(SYNC_TIMEOUT / 20).await;
+            }
+            if !admission::belongs_to_others(
+                &snapshot::cluster(env).await?,
+                &wanted_name(&lost.spec),
+            ) {
+                if let Err(error) = self.register(env, &lost.id).await {
+                    result = Err(format!("network {}: {error}", lost.spec.name).into());
+                }
+                env.containers_changed.notify_one();
+            }
+        }
+        result
+    }
+
+    /// Registers a Docker network whose cluster network `gone` has been removed.
+    pub(crate) async fn register_again(
+        &self,
+        env: &Env,
+        id: &DockerId,
+        gone: &ClusterId,
+    ) -> Result<ClusterId> {
+        env.state.change(|all| all.docker.unlink(id, gone))?;
+        env.networks_changed.notify_one();
+        self.register(env, id).await
+    }
+
+    pub(crate) fn record_duplicates(&self, all: &[Network]) {
+        let newer = all.iter().filter(|it| it.older_namesake().is_some());
+        *lock(&self.duplicates) = newer.map(|it| it.id.as_str().into()).collect();
+    }
+
+    /// Tries to merge a network before it gets a new endpoint. The guard prevents merges until that endpoint exists.
+    pub(crate) async fn prepare_endpoint(
+        &self,
+        env: &Env,
+        id: &DockerId,
+    ) -> RwLockReadGuard<'_, ()> {
+        let network = env.state.network(id).and_then(|known| known.cluster_id().cloned());
+        let is_duplicate = network.is_some_and(|it| lock(&self.duplicates).contains(&it));
+        // A merge needs Docker's API, which doesn't answer while Docker restarts its containers at boot.
+        if is_duplicate && env.inventory.read().is_connected() {
+            self.merge(env, id).await;
+        }
+        self.merge_lock.read().await
+    }
+
+    /// Merges a Docker network into its older namesake if that is safe, and returns whether it did. `doctor` reports
+    /// networks that stay apart, so an error must not keep a container from starting.
+    pub(crate) async fn merge(&self, env: &Env, id: &DockerId) -> bool {
+        let _merging = self.merge_lock.write().await;
+        let log = |error| tracing::info!(%error, "failed to merge two networks with one name");
+        let Ok(Some(gone)) = merge::remove_newer(env, id).await.map_err(log) else { return false };
+        self.register_again(env, id, &gone).await.map_err(log).is_ok()
+    }
+
+    async fn create_in_cluster(&self, env: &Env, definition: &CreateNetwork) -> Result<Network> {
+        for subnet in &definition.subnets {
+            self.pools.release_pool(env, subnet).await;
+        }
+        let create = || async { Ok(env.node.create_network(definition).await?) };
+        retry_while_exists(MAX_CREATE_RETRIES, create).await
+    }
+
+    /// Creates a Docker network for an existing cluster network, and returns its Docker ID.
+    pub(crate) async fn create_mirror(&self, env: &Env, spec: &Spec) -> Result<DockerId> {
+        *lock(&self.mirroring) = Some(wanted_name(spec));
+        let created = env.engine.create_network(&env.driver, spec).await;
+        *lock(&self.mirroring) = None;
+        Ok(created?)
+    }
+}
+
+/// Rebuilds the record of a network that was lost with the state file.
+async fn recover(env: &Env, id: &DockerId) -> Result<StoredNetwork> {
+    // A starting engine serves its API only after it has started its containers, so waiting would delay them all.
+    if !env.engine.is_serving(PING_TIMEOUT).await {
+        return Err(UNKNOWN_AT_BOOT.to_owned().into());
+    }
+    let spec = env.engine.network(id).await?.spec;
+    Ok(admission::recover(&snapshot::cluster(env).await?, &spec, &env.driver)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_an_endpoint_on_a_duplicate_network_waits_for_other_endpoints() {
+        let (_folder, config) = crate::tests::host();
+        let (env, registry) = (Env::new(config), Registry::default());
+        let id = DockerId::from("d1");
+        env.inventory.set_connected(true);
+        let _other_endpoint = registry.prepare_endpoint(&env, &id).await;
+        for (duplicate, waits) in [("n2", false), ("n1", true)] {
+            lock(&registry.duplicates).insert(duplicate.into());
+            assert_eq!(registry.prepare_endpoint(&env, &id).now_or_never().is_none(), waits);
+        }
+    }
+}

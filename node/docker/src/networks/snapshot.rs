@@ -1,0 +1,72 @@
+//! Fetches the snapshots on which `netnode_lifecycle` decides.
+
+use std::collections::BTreeSet;
+
+use data_encoding::HEXLOWER;
+use netnode_api::networks::PODMAN_CLAIMS_TABLE;
+use netnode_lifecycle::{
+    cluster::{CLAIMS_TABLE, Claim, Cluster},
+    docker::Container,
+    ids::ClusterId,
+    mirroring::is_unclaimed,
+};
+
+use crate::{
+    engine::ContainerSummary, env::Env, error::Result, labels::names::compose_project, tables,
+};
+
+/// The name of the cluster's table of networks.
+pub(super) const NETWORKS_TABLE: &str = "networks";
+
+/// Skips unparsable claims, which come from newer releases.
+pub(super) async fn cluster(env: &Env) -> Result<Cluster> {
+    // Ask first. Otherwise the first sync could end after the rows were read.
+    let is_synced = tables::is_synced(env).await?;
+    let (networks, projects) = (env.node.networks().await?, env.node.projects().await?);
+    let own = env.local_node().await?.id.clone();
+    let mut cluster = Cluster { own, is_synced, networks, projects, ..Cluster::default() };
+    let (of_docker, of_podman) = (
+        tables::rows(env, CLAIMS_TABLE, "").await?,
+        tables::rows(env, PODMAN_CLAIMS_TABLE, "").await?,
+    );
+    let has_departed = tables::departure_check(env).await?;
+    for row in &of_docker {
+        if let Some((network, host)) = row.key.as_text().and_then(|key| key.split_once('/'))
+            && let Ok(spec) = serde_json::from_slice(&row.value.0)
+        {
+            let list =
+                if has_departed(host) { &mut cluster.departed_claims } else { &mut cluster.claims };
+            list.push(Claim { network: network.into(), host: host.into(), spec });
+        }
+    }
+    let keys = of_podman.iter().filter_map(|row| row.key.as_text()?.split_once('/'));
+    cluster.on_podman = keys.filter(|it| !has_departed(it.1)).map(|it| it.0.into()).collect();
+    Ok(cluster)
+}
+
+/// The unclaimed networks whose row was written by this host or by a departed host.
+pub(super) async fn created_here(env: &Env, cluster: &Cluster) -> Result<BTreeSet<ClusterId>> {
+    let unclaimed = cluster.networks.iter().filter(|it| is_unclaimed(cluster, it));
+    let unclaimed: BTreeSet<ClusterId> = unclaimed.map(|it| it.id.as_str().into()).collect();
+    if unclaimed.is_empty() {
+        return Ok(unclaimed);
+    }
+    let rows = tables::rows(env, NETWORKS_TABLE, "").await?;
+    let has_departed = tables::departure_check(env).await?;
+    let written = rows.iter().filter(|it| cluster.own == it.dot.node || has_departed(&it.dot.node));
+    Ok(written.filter_map(|it| unclaimed.get(&*HEXLOWER.encode(&it.key.0)).cloned()).collect())
+}
+
+pub(super) async fn containers(env: &Env) -> Result<Vec<Container>> {
+    let describe = |it: ContainerSummary| Container {
+        project: compose_project(&it.labels).cloned(),
+        is_running: it.is_running(),
+        networks: it
+            .network_settings
+            .networks
+            .into_iter()
+            .flat_map(|(name, on)| [name, on.network_id])
+            .collect(),
+    };
+    Ok(env.engine.containers().await?.into_iter().map(describe).collect())
+}

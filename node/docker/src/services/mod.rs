@@ -1,0 +1,11 @@
+//! The services of Docker's containers.
+
+pub(crate) mod backends;
+pub(crate) mod catalog;
+pub(crate) mod copies;
+pub(crate) mod endpoint;
+pub(crate) mod publish;
+pub(crate) mod starting;
+pub(crate) mod usage;
+pub(crate) mod usage_table;
+mod vips;

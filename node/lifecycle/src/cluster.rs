@@ -1,0 +1,81 @@
+//! One host's view of the cluster's networks and of the hosts that use them.
+
+use alloc::{collections::BTreeSet, vec::Vec};
+
+use netnode_api::{compose::Projects, networks::Network};
+
+use crate::{
+    docker::Spec,
+    ids::{ClusterId, HostId},
+};
+
+/// The cluster table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's Docker configuration on
+/// that node.
+pub const CLAIMS_TABLE: &str = "docker-networks";
+
+/// A record that a host's Docker uses a cluster network, because its user created the network or a container joined it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Claim {
+    /// The network.
+    pub network: ClusterId,
+    /// The host.
+    pub host: HostId,
+    /// The configuration that other hosts copy.
+    pub spec: Spec,
+}
+
+/// The cluster's part of a snapshot.
+#[derive(Clone, Debug, Default)]
+pub struct Cluster {
+    /// This host.
+    pub own: HostId,
+    /// Whether this host has synchronised with the hosts that it can reach since it started.
+    pub is_synced: bool,
+    /// All networks.
+    pub networks: Vec<Network>,
+    /// The claims of all hosts, including hosts that are switched off.
+    pub claims: Vec<Claim>,
+    /// The claims of hosts that have left the cluster or expired.
+    pub departed_claims: Vec<Claim>,
+    /// The networks that Podman has on any host.
+    pub on_podman: BTreeSet<ClusterId>,
+    /// The projects of `netdbctl compose`.
+    pub projects: Projects,
+}
+
+impl Cluster {
+    /// Looks up a network.
+    pub fn network(&self, id: &ClusterId) -> Option<&Network> {
+        self.networks.iter().find(|it| *id == it.id)
+    }
+
+    /// The claims for a network.
+    pub fn claims_of<'a>(&'a self, network: &'a str) -> impl Iterator<Item = &'a Claim> {
+        self.claims.iter().filter(move |claim| *claim.network == *network)
+    }
+
+    /// Whether this host claims a network.
+    pub fn has_own_claim(&self, network: &str) -> bool {
+        self.claims_of(network).any(|claim| claim.host == self.own)
+    }
+
+    /// Whether Docker or Podman on another host, or Podman on this host, uses a network.
+    pub fn is_used_by_others(&self, network: &str) -> bool {
+        self.on_podman.contains(network) || self.claims_of(network).any(|it| it.host != self.own)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// An overlay with one label, which may be empty.
+    pub(crate) fn network(id: &str, name: &str, label: &str) -> Network {
+        serde_json::from_value(serde_json::json!({
+            "id": id, "name": name, "driver": "overlay", "scope": "cluster", "options": {},
+            "subnets": [{ "subnet": "10.0.0.0/20", "gateway": "10.0.0.1", "ip_range": null, "aux_addresses": {} }],
+            "internal": false, "attachable": true, "labels": { label: "yes" }, "created_us": 0, "conflicts": [],
+        }))
+        .unwrap()
+    }
+}

@@ -1,0 +1,143 @@
+//! Decides which networks to add to Docker, and what to do with the networks that it has.
+
+use alloc::{vec, vec::Vec};
+
+use netnode_api::{compose::PROJECT_LABEL, networks::Network};
+
+use super::{Snapshot, Step, is_unclaimed};
+use crate::{
+    docker::{
+        COMPOSE_PROJECT, Container, EngineNetwork, PROVISIONAL_PREFIX, Spec, cluster_name,
+        differences, for_older_engine, is_cluster_wide, portable_spec, to_docker_spec, wanted_name,
+        with_subnets,
+    },
+    ids::DockerId,
+    merging,
+    stored::{Role, StoredNetwork},
+};
+
+/// The routing mesh's network, which is never mirrored.
+const INGRESS: &str = "ingress";
+
+/// The steps for a network that Docker has or had.
+pub(super) fn maintain(snapshot: &Snapshot<'_>, id: &DockerId, known: &StoredNetwork) -> Vec<Step> {
+    let cluster = snapshot.cluster;
+    let Some(listed) = snapshot.in_docker.iter().find(|it| it.id == *id) else {
+        return match (known.is_listed, snapshot.creating.contains(id)) {
+            (true, _) => vec![Step::ForgetRemoved(id.clone())],
+            (false, false) => vec![Step::ForgetUnfinished(id.clone())],
+            (false, true) => Vec::new(),
+        };
+    };
+    let unless_used = |step| unless_any_container(snapshot, |it| it.is_on(listed), step);
+    let Some(network) = known.cluster_id() else {
+        // Registering would recreate a network that was removed while Docker was creating its mirror.
+        let name = wanted_name(&listed.spec);
+        if known.role == Role::Mirror && cluster.networks.iter().all(|it| it.name != name) {
+            return Vec::from_iter(unless_used(Step::RemoveFromDocker(id.clone())));
+        }
+        return vec![Step::Register(id.clone())];
+    };
+    let has_left_project =
+        known.role == Role::Mirror && known.has_project() && !cluster.projects.takes_part(network);
+    if cluster.network(network).is_none()
+        || has_left_project
+        || is_duplicate(snapshot, known, listed)
+    {
+        // A network that a container refers to stays, and is recreated in the cluster when the container starts.
+        let is_certain = cluster.is_synced && !snapshot.awaited.contains(id);
+        return Vec::from_iter(
+            unless_used(Step::RemoveFromDocker(id.clone())).filter(|_| is_certain),
+        );
+    }
+    let mut steps = Vec::new();
+    if known.role == Role::Own && !cluster.has_own_claim(network) {
+        steps.push(Step::Claim(network.clone(), portable_spec(listed.spec.clone())));
+    }
+    // A network with containers is merged when one of them starts. Right after the hosts have met, the rows about the
+    // other side's containers may still be missing.
+    if merging::candidate(cluster, known).is_some() {
+        steps.extend(unless_used(Step::Merge(id.clone())));
+    }
+    steps
+}
+
+/// Returns `step`, unless a container prevents it.
+fn unless_any_container(
+    snapshot: &Snapshot<'_>,
+    prevents: impl Fn(&Container) -> bool,
+    step: Step,
+) -> Option<Step> {
+    let Some(containers) = snapshot.containers else { return Some(Step::ListContainers) };
+    (!containers.iter().any(prevents)).then_some(step)
+}
+
+/// Whether this is a mirror that was added while the user was creating a network with the same name. Older Docker
+/// versions allow the duplicate name, and then refuse to start containers because it is ambiguous.
+fn is_duplicate(snapshot: &Snapshot<'_>, known: &StoredNetwork, listed: &EngineNetwork) -> bool {
+    let namesakes = snapshot.in_docker.iter().filter(|it| it.spec.name == listed.spec.name);
+    let mut namesakes = namesakes.filter_map(|it| snapshot.stored.networks.get(&it.id));
+    known.role == Role::Mirror
+        && namesakes.any(|it| it.role == Role::Own && it.cluster_id() == known.cluster_id())
+}
+
+/// The step that adds a cluster network to Docker, if Docker should have it.
+pub(super) fn add(snapshot: &Snapshot<'_>, network: &Network) -> Option<Step> {
+    let has_project = network.labels.contains_key(PROJECT_LABEL);
+    let is_wanted = if has_project {
+        snapshot.cluster.projects.takes_part(&network.id)
+    } else {
+        !snapshot.stored.removed.contains(&*network.id)
+    };
+    // The creator's claim, which has the network's name and labels in Docker, may still be in transit.
+    if !is_wanted || !can_be_mirrored(network) || is_unclaimed(snapshot.cluster, network) {
+        return None;
+    }
+    let spec = spec_for(snapshot, network);
+    if is_known(snapshot, network) || snapshot.in_docker.iter().any(|it| it.spec.name == spec.name)
+    {
+        return None;
+    }
+    let replaces_bridge = !has_project && snapshot.former_bridges.contains(&spec.name);
+    let compose_project = spec.labels.get(COMPOSE_PROJECT).filter(|_| replaces_bridge).cloned();
+    let step = Step::Mirror(network.id.as_str().into(), spec);
+    if compose_project.is_none() {
+        return Some(step);
+    }
+    // To replace a bridge, Compose stops and disconnects its containers, and removes the bridge. It connects them again
+    // only if it then creates the network itself.
+    unless_any_container(snapshot, |it| !it.is_running && it.project == compose_project, step)
+}
+
+fn can_be_mirrored(network: &Network) -> bool {
+    is_cluster_wide(network)
+        && network.name != INGRESS
+        && !network.options.contains_key("routed")
+        && !network.name.starts_with(PROVISIONAL_PREFIX)
+        && network.older_namesake().is_none()
+}
+
+/// Copies another host's configuration, but only if it matches the cluster network's settings.
+fn spec_for(snapshot: &Snapshot<'_>, network: &Network) -> Spec {
+    let (mut claims, driver) = (snapshot.cluster.claims_of(&network.id), snapshot.driver);
+    let spec = match claims.find(|claim| differences(&claim.spec, network, driver).is_empty()) {
+        Some(claim) => with_subnets(claim.spec.clone(), network, driver),
+        None => to_docker_spec(network, driver),
+    };
+    let is_older = snapshot.in_docker.iter().all(|it| it.spec.enable_v4.is_none());
+    if is_older { for_older_engine(spec) } else { spec }
+}
+
+/// Whether a Docker network belongs to this cluster network, or may turn out to.
+fn is_known(snapshot: &Snapshot<'_>, network: &Network) -> bool {
+    snapshot.stored.networks.iter().any(|(id, known)| {
+        let is_same = match (known.cluster_id(), snapshot.in_docker.iter().find(|it| it.id == *id))
+        {
+            (Some(linked), _) => *linked == network.id,
+            (None, Some(listed)) => cluster_name(&listed.spec.name) == network.name,
+            // The user is creating a network whose name Docker hasn't revealed yet.
+            (None, None) => true,
+        };
+        is_same || known.name() == Some(&network.name)
+    })
+}
