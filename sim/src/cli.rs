@@ -74,6 +74,15 @@ enum Command {
     /// Write a page with plots: convergence, spread, traffic, the timeline of a run
     #[command(after_help = REPORT_EXAMPLES)]
     Report(page::Options),
+    /// Print steps of the scenario `lifecycle` and the predicted states as JSON, for a replay on real Docker
+    Story {
+        /// The random seed
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Number of hosts
+        #[arg(long, value_name = "N", default_value_t = 2, value_parser = numbers::hosts)]
+        nodes: usize,
+    },
     /// List the scenarios
     List,
 }
@@ -200,9 +209,23 @@ pub(crate) fn main() -> ExitCode {
         Command::Replay(options) => run::replay(&options),
         Command::Sweep(options) => sweep::main(&options),
         Command::Report(options) => page::main(&options),
+        Command::Story { seed, nodes } => story(Options::lan(seed, nodes)),
         Command::List => list(),
     };
     if out::is_truncated() { ExitCode::from(2) } else { ended }
+}
+
+fn story(options: Options) -> ExitCode {
+    match scenario::story::tell(options) {
+        Ok(story) => {
+            out::line(format_args!("{}", serde_json::json!(story)));
+            ExitCode::SUCCESS
+        }
+        Err(broken) => {
+            out::error(format_args!("{broken}"));
+            ExitCode::FAILURE
+        }
+    }
 }
 
 fn list() -> ExitCode {

@@ -6,8 +6,13 @@ use netnode_plan::records::{self, Record};
 
 /// Encodes a record as text.
 pub fn written<T: Record>(record: &T) -> String {
+    hex(&records::encode(record))
+}
+
+/// Encodes bytes as text.
+pub(crate) fn hex(bytes: &[u8]) -> String {
     let mut text = String::new();
-    for byte in records::encode(record) {
+    for byte in bytes {
         // Writing to a String can't fail.
         let _ = write!(text, "{byte:0>2x}");
     }

@@ -31,6 +31,7 @@ mod large;
 mod later_deletion;
 mod leave;
 mod leftovers;
+mod lifecycle;
 mod long_absence;
 mod long_partition;
 mod lost_push;
@@ -53,6 +54,7 @@ mod vast;
 
 use std::time::Duration;
 
+pub use self::lifecycle::story;
 use crate::{
     broken::Outcome,
     world::{Options, World},
@@ -168,6 +170,8 @@ pub fn all() -> Vec<Scenario> {
         moves::SCENARIO,
         names::SCENARIO,
         containers::SCENARIO,
+        lifecycle::CURRENT,
+        lifecycle::MIXED,
         churn::SCENARIO,
     ]
 }

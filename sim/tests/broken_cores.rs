@@ -32,7 +32,7 @@ const LOSER_WINS: Break = Break {
 };
 
 /// Each of these mutations needs a separate build, so only long runs include them.
-const OTHERS: [Break; 11] = [
+const OTHERS: [Break; 14] = [
     Break {
         what: "merge: the write that arrives last wins",
         file: "netdb/core/src/replica/mod.rs",
@@ -109,6 +109,27 @@ const OTHERS: [Break; 11] = [
         rule: "if step.is_finished() && keyring",
         broken: "if step.stage >= KeyStage::Use && keyring",
         shows: "rotation",
+    },
+    Break {
+        what: "rules: a rule that the host which removed its network had missed is lost",
+        file: "node/plan/src/stored_rules/mod.rs",
+        rule: "row.origin.existing().is_none().then(",
+        broken: "Tagged::decode(row.rule().network).is_some_and(|it| row.origin.existing().is_none() && it.occasion == Occasion::NetworkRemoval).then(",
+        shows: "lifecycle",
+    },
+    Break {
+        what: "rules: an outdated host revives a removed rule when it recreates the network",
+        file: "node/plan/src/stored_rules/mod.rs",
+        rule: "it.commanded_us >= row.commanded_us",
+        broken: "it.commanded_us == u64::MAX",
+        shows: "lifecycle",
+    },
+    Break {
+        what: "copies: `down` and `up` on the first host move the names to the copy",
+        file: "node/lifecycle/src/service_names/containers.rs",
+        rule: "row.has_copy = copied.contains_key(key);\n        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);",
+        broken: "let _ = key;\n        let first = projects.ranking(row).first().copied().filter(|_| false);",
+        shows: "lifecycle",
     },
 ];
 
@@ -211,8 +232,16 @@ const COPY: &str = "netdb-sim-broken";
 /// path, so this keeps their builds apart from the originals.
 const PLACE: &str = "broken";
 /// The packages that the simulator is built from.
-const ROOMS: [&str; 6] =
-    ["gossip/core", "netdb/core", "node/fix", "node/values", "node/plan", "sim"];
+const ROOMS: [&str; 8] = [
+    "gossip/core",
+    "netdb/core",
+    "node/fix",
+    "node/values",
+    "node/api",
+    "node/lifecycle",
+    "node/plan",
+    "sim",
+];
 
 /// Copies the simulator's source packages, so that they can be mutated. Unchanged files are not written again, so that
 /// Cargo rebuilds little.

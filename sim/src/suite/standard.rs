@@ -1,6 +1,6 @@
 //! The simulator suite that every code change must pass. It runs the `churn` scenario with several cluster sizes and
-//! loss rates, the randomised scenarios `containers`, `forgeries` and `routers` with several seeds, and every other
-//! scenario once. Each scenario also runs with two and three hosts, unless it needs more.
+//! loss rates, the randomised scenarios with several seeds, and every other scenario once.
+//! Each scenario also runs with two and three hosts, unless it needs more.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,7 @@ pub const LOSSES: [u32; 3] = [0, 5, 20];
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The scenarios besides `churn` that choose their steps at random, and therefore run with several seeds.
-const RANDOM: [&str; 3] = ["containers", "forgeries", "routers"];
+const RANDOM: [&str; 5] = ["containers", "forgeries", "lifecycle", "lifecycle-mixed", "routers"];
 /// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
 
@@ -79,7 +79,7 @@ mod tests {
         let names: BTreeSet<_> = all.iter().map(|run| run.scenario.name).collect();
         assert_eq!(names.len(), scenario::all().len());
         let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
-        assert_eq!(random.count(), 18);
+        assert_eq!(random.count(), 26);
         for scenario in scenario::all() {
             let own = all.iter().filter(|run| run.scenario.name == scenario.name);
             let sizes: BTreeSet<_> = own.map(|run| run.nodes).collect();

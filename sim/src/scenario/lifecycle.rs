@@ -1,0 +1,188 @@
+//! Users work with two Compose projects on hosts that fail, are apart, and are switched off in turn.
+//!
+//! The store and all decisions are the real ones. Docker, Compose and the shells around the decisions are models.
+//! `netdb-sim story` prints sequences of steps that the lane `engines` replays on real Docker to check those models.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `lab` | the hosts, their writes, and the faults that interrupt them |
+//! | `replica` | one host's decoded rows |
+//! | `daemon`, `older` | networks and rules in the control API, and in that of release 0.4.0 |
+//! | `plugin`, `docker` | the Docker plugin, and Docker with Compose |
+//! | `steps` | the users' commands |
+//! | `laws` | the invariants |
+//! | `story` | the steps for a replay |
+#![allow(clippy::indexing_slicing, reason = "the indices are those of the world's hosts")]
+
+mod daemon;
+mod docker;
+mod lab;
+mod laws;
+mod older;
+mod plugin;
+mod replica;
+mod steps;
+pub mod story;
+
+use std::time::Duration;
+
+use self::{
+    docker::Project,
+    lab::{Fault, Lab},
+    steps::{Action, RULES, Step},
+};
+use super::Scenario;
+use crate::{
+    broken::Outcome,
+    world::{Options, Stop, World},
+};
+
+pub(super) const CURRENT: Scenario = Scenario {
+    name: "lifecycle",
+    about: "Compose projects, rules and copies survive hosts that crash, are apart or are off in turn",
+    nodes: 3,
+    tune,
+    run: |world| run(world, false),
+};
+
+pub(super) const MIXED: Scenario = Scenario {
+    name: "lifecycle-mixed",
+    about: "the same, while one host runs release 0.4.0, is upgraded, and is rolled back",
+    nodes: 3,
+    tune,
+    run: |world| run(world, true),
+};
+
+const ROUNDS: usize = 5;
+const STEPS_PER_ROUND: usize = 16;
+/// Stands for days. It is longer than every timer, because [`tune`] shortens the store's.
+const ABSENCE: Duration = Duration::from_secs(70);
+
+fn tune(options: &mut Options) {
+    options.config.tombstone_life = ABSENCE / 4;
+    options.config.purge_failed_after = ABSENCE / 2;
+}
+
+fn run(world: &mut World, is_mixed: bool) -> Outcome {
+    let mut lab = Lab::start(world, is_mixed)?;
+    for _ in 0..ROUNDS {
+        for _ in 0..STEPS_PER_ROUND {
+            if lab.world.draws.index(4) == 0 {
+                disturb(&mut lab)?;
+            }
+            take_random_step(&mut lab)?;
+        }
+        lab.converge()?;
+        change_installation(&mut lab)?;
+    }
+    lab.converge()?;
+    clean_up(&mut lab)
+}
+
+fn take_random_step(lab: &mut Lab<'_>) -> Outcome {
+    let running = lab.world.running();
+    let Some(&host) = lab.world.draws.pick(&running) else { return Ok(()) };
+    let step = Step::random(lab, host);
+    // Release 0.4.0 doesn't order commands, so they are only known to take effect if every host receives them in time.
+    let needs_contact = lab.is_mixed && step.action.is_command();
+    if needs_contact {
+        lab.converge()?;
+    } else if lab.world.draws.index(6) == 0 {
+        let fault = [Fault::Kill, Fault::Partition][lab.world.draws.index(2)];
+        lab.hosts[host].fault = Some((lab.world.draws.index(5), fault));
+    }
+    lab.take(step)?;
+    if needs_contact {
+        return lab.converge();
+    }
+    let pause = [0, 5, 1_000][lab.world.draws.index(3)];
+    lab.pass(Duration::from_millis(pause))
+}
+
+fn disturb(lab: &mut Lab<'_>) -> Outcome {
+    let host = lab.world.draws.index(lab.hosts.len());
+    match lab.world.draws.index(8) {
+        6 | 7 if !lab.is_mixed => act_on_both_sides(lab, host)?,
+        0 => lab.world.partition(&[vec![host]]),
+        1 => lab.world.heal(),
+        2 => {
+            lab.switch_off(host, Stop::PowerOff)?;
+            lab.switch_on(host)?;
+        }
+        3 => (0..lab.hosts.len()).try_for_each(|host| lab.switch_on(host))?,
+        _ => {
+            // The hosts take turns, and never meet.
+            for other in (0..lab.hosts.len()).filter(|other| *other != host) {
+                let how = [Stop::PowerOff, Stop::ShutDown][lab.world.draws.index(2)];
+                lab.switch_off(other, how)?;
+            }
+            lab.switch_on(host)?;
+            lab.pass(ABSENCE)?;
+        }
+    }
+    let pause = [0, 10][lab.world.draws.index(2)];
+    lab.pass(Duration::from_secs(pause))
+}
+
+/// Cuts a host off, and lets it recreate a project's network while another host changes that project. Single random steps
+/// rarely get that far before the failure detector makes the hosts cautious.
+fn act_on_both_sides(lab: &mut Lab<'_>, host: usize) -> Outcome {
+    let (other, project) = ((host + 1) % lab.hosts.len(), Project::ALL[lab.world.draws.index(2)]);
+    let step = |host, action| Step { host, project, action };
+    let (preparation, change) = match project {
+        Project::Blog => {
+            (Action::Down, Action::PolicyAdd(RULES[lab.world.draws.index(RULES.len())]))
+        }
+        Project::Shop => (Action::Compose, Action::Up),
+    };
+    lab.converge()?;
+    for host in 0..lab.hosts.len() {
+        lab.take(step(host, preparation))?;
+    }
+    lab.take(step(host, Action::Up))?;
+    lab.pass(Duration::from_secs(1))?;
+    lab.world.partition(&[vec![host]]);
+    for step in [step(other, change), step(host, Action::Down), step(host, Action::Up)] {
+        lab.take(step)?;
+        lab.pass(Duration::from_millis(10))?;
+    }
+    Ok(())
+}
+
+/// Takes or restores a backup, or changes the release of the first host. No write is lost, because the hosts agree.
+fn change_installation(lab: &mut Lab<'_>) -> Outcome {
+    let host = lab.world.draws.index(lab.hosts.len());
+    match lab.world.draws.index(3) {
+        0 if lab.is_mixed => lab.change_release(0),
+        0 | 1 => lab.back_up_or_restore(host),
+        _ => Ok(()),
+    }
+}
+
+/// Removes both projects from all hosts while the hosts are apart. Nothing may remain.
+fn clean_up(lab: &mut Lab<'_>) -> Outcome {
+    let hosts = 0..lab.hosts.len();
+    // A network that is kept apart from its namesake has rules of its own, and is found by name once that one is gone.
+    for _ in 0..=lab.hosts.len() {
+        for (project, rule) in Project::ALL.into_iter().flat_map(|it| RULES.map(|rule| (it, rule)))
+        {
+            lab.remove_rule_everywhere(project, rule)?;
+        }
+        lab.converge()?;
+        if !lab.is_mixed {
+            lab.world.partition(&hosts.clone().map(|host| vec![host]).collect::<Vec<_>>());
+        }
+        for host in hosts.clone() {
+            lab.take(Step { host, project: Project::Blog, action: Action::Down })?;
+            lab.take(Step { host, project: Project::Shop, action: Action::Down })?;
+            lab.take(Step { host, project: Project::Shop, action: Action::Undo })?;
+        }
+        lab.converge()?;
+        if lab.hosts.iter().all(|it| it.docker.has_no_cluster_network()) {
+            break;
+        }
+    }
+    lab.pass(ABSENCE)?;
+    lab.converge()?;
+    lab.check_nothing_remains()
+}

@@ -1,0 +1,278 @@
+//! A model of the Docker plugin's shell, which fetches snapshots and applies the real decisions.
+
+use std::collections::BTreeSet;
+
+use netnode_api::{compose::Instance, networks::CreateNetwork};
+use netnode_lifecycle::{
+    admission::{self, Admission, Applicant},
+    cluster::CLAIMS_TABLE,
+    docker::{PROVISIONAL_PREFIX, Spec, create_request, definition, find_by_subnet, wanted_name},
+    ids::{ClusterId, DockerId},
+    merging::{self, LocalContainers, Users},
+    mirroring::{self, Snapshot, Step, is_unclaimed},
+    service_names::{self, DataContainer, Write},
+    stored::{Link, Role, StoredNetwork},
+};
+
+use super::{
+    daemon::{Remover, parse},
+    docker::{DRIVER, Project, SERVICE},
+    lab::{Done, Halt, Lab, refused, unless_refused},
+    older,
+    replica::host_id,
+};
+
+const MAX_ROUNDS: usize = 8;
+
+impl Lab<'_> {
+    /// Handles `CreateNetwork`.
+    pub(super) fn plugin_create(
+        &mut self,
+        host: usize,
+        id: &DockerId,
+        spec: &Spec,
+        role: Role,
+    ) -> Done {
+        let mut known =
+            StoredNetwork::new(definition(&create_request(spec), DRIVER).map_err(Halt::Refused)?);
+        let replica = self.replica(host);
+        let holder = find_by_subnet(&replica.cluster.networks, &known.settings.subnets);
+        if role == Role::Own {
+            let name = format!("{PROVISIONAL_PREFIX}{host}-{}", self.next_number());
+            let provisional =
+                self.create_network(host, &CreateNetwork { name, ..known.settings.clone() })?;
+            known.link = Link::Unnamed { reservation: Some(provisional.id.as_str().into()) };
+        } else if let Some(holder) = holder.filter(|it| it.name == wanted_name(spec)) {
+            known.link = Link::Named(holder.name.clone());
+        }
+        let is_named = known.name().is_some();
+        self.save(host, |all| all.networks.insert(id.clone(), known))?;
+        if is_named && unless_refused(self.register(host, id))?.is_none() {
+            self.save(host, |all| all.networks.remove(id))?;
+            return refused("the network was not admitted");
+        }
+        Ok(())
+    }
+
+    /// Handles `DeleteNetwork`.
+    pub(super) fn plugin_delete(&mut self, host: usize, id: &DockerId) -> Done {
+        self.remove_reservation(host, id)?;
+        let Some(network) = self.save(host, |all| all.remove(id))? else { return Ok(()) };
+        let replica = self.replica(host);
+        let steps = mirroring::release(&replica.cluster, &self.hosts[host].files.plugin, &network);
+        steps.into_iter().try_for_each(|step| unless_refused(self.apply(host, step)).map(drop))
+    }
+
+    /// Handles `CreateEndpoint` and `Join`, and returns the endpoint's network.
+    pub(super) fn plugin_attach(&mut self, host: usize, id: &DockerId) -> Done<ClusterId> {
+        unless_refused(self.merge(host, id))?;
+        let mut network = self.register(host, id)?;
+        if self.replica(host).cluster.network(&network).is_none() {
+            self.save(host, |all| all.unlink(id, &network))?;
+            network = self.register(host, id)?;
+        }
+        self.save(host, |all| all.set_role(id, Role::Own))?;
+        Ok(network)
+    }
+
+    fn register(&mut self, host: usize, id: &DockerId) -> Done<ClusterId> {
+        let (replica, machine) = (self.replica(host), &self.hosts[host]);
+        let spec = machine.docker.network(id).map(|it| it.spec.clone());
+        let known = match (machine.files.plugin.networks.get(id).cloned(), &spec) {
+            (Some(StoredNetwork { link: Link::Linked(_, network), .. }), _) => return Ok(network),
+            (Some(known), _) => known,
+            (None, Some(spec)) => {
+                admission::recover(&replica.cluster, spec, DRIVER).or_else(|it| refused(&it))?
+            }
+            (None, None) => return refused("there is no such network"),
+        };
+        let applicant = Applicant {
+            known: &known,
+            spec: spec.as_ref(),
+            with_devices: &BTreeSet::new(),
+            removed: &machine.files.plugin.removed.clone(),
+        };
+        let network =
+            match admission::decide(&replica.cluster, applicant).or_else(|it| refused(&it))? {
+                Admission::Join(found) => found.clone(),
+                Admission::Request { reservation, definition } => {
+                    reservation
+                        .iter()
+                        .try_for_each(|it| self.remove_network(host, it, Remover::Docker))?;
+                    self.create_network(host, &definition)?
+                }
+                other @ (Admission::NeedsSpec | Admission::Replace { .. }) => {
+                    return Err(self
+                        .world
+                        .broken("admission", format!("Docker can't answer {other:?}"))
+                        .into());
+                }
+            };
+        self.save(host, |all| all.link(id, known, &network))?;
+        Ok(network.id.as_str().into())
+    }
+
+    fn merge(&mut self, host: usize, id: &DockerId) -> Done {
+        let (replica, machine) = (self.replica(host), &self.hosts[host]);
+        let known = machine.files.plugin.networks.get(id).cloned().unwrap_or_default();
+        let Some(pair) = merging::candidate(&replica.cluster, &known) else { return Ok(()) };
+        let (newer, older) = (parse(&pair.newer.id)?, parse(&pair.older.id)?);
+        let has_data = |host: usize, network: &str| {
+            let machine = &self.hosts[host];
+            let mut on = machine
+                .docker
+                .containers
+                .values()
+                .filter_map(|it| machine.files.plugin.networks.get(&it.network));
+            on.any(|it| it.cluster_id().is_some_and(|id| **id == *network))
+        };
+        let local = match (
+            has_data(host, &pair.newer.id),
+            (0..self.hosts.len()).any(|it| has_data(it, &pair.older.id)),
+        ) {
+            (false, _) => LocalContainers::None,
+            (true, false) => LocalContainers::Compatible,
+            (true, true) => LocalContainers::Conflicting,
+        };
+        let has_endpoints = self.hosts.iter().any(|it| it.docker.has_endpoint_on(newer));
+        let has_manual_settings =
+            [newer, older].iter().any(|id| !self.enforced_rules(host, *id).is_empty());
+        if merging::is_safe(&replica.cluster, Users { local, has_endpoints, has_manual_settings }) {
+            self.remove_network(host, &pair.newer.id, Remover::Docker)?;
+            self.save(host, |all| all.unlink(id, &pair.newer.id.as_str().into()))?;
+            self.register(host, id)?;
+            self.world.figures.count("merged networks");
+        }
+        Ok(())
+    }
+
+    pub(super) fn reconcile_networks(&mut self, host: usize) -> Done {
+        self.restore_lost(host)?;
+        for _ in 0..MAX_ROUNDS {
+            let (replica, in_docker) =
+                (self.replica(host), self.hosts[host].docker.networks.clone());
+            let cluster = &replica.cluster;
+            self.save(host, |all| all.observe(cluster, &in_docker))?;
+            let mut created_here = replica.created_here.clone();
+            created_here
+                .retain(|id| cluster.network(id).is_some_and(|it| is_unclaimed(cluster, it)));
+            let steps = mirroring::steps(&Snapshot {
+                cluster,
+                created_here: &created_here,
+                stored: &self.hosts[host].files.plugin,
+                creating: &BTreeSet::new(),
+                awaited: &BTreeSet::new(),
+                in_docker: &in_docker,
+                former_bridges: &BTreeSet::new(),
+                containers: Some(&self.hosts[host].docker.list_containers()),
+                driver: DRIVER,
+                now_us: self.now_us(host),
+            });
+            let mut has_changed = false;
+            for step in steps {
+                let is_attempt = matches!(step, Step::Merge(_));
+                has_changed |= unless_refused(self.apply(host, step))?.is_some() && !is_attempt;
+            }
+            if !has_changed {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn restore_lost(&mut self, host: usize) -> Done {
+        let containers = self.hosts[host].docker.containers.clone();
+        for container in containers.values().filter(|it| it.endpoint.is_some()) {
+            let replica = self.replica(host);
+            if !admission::belongs_to_others(&replica.cluster, &container.network_name) {
+                unless_refused(self.register(host, &container.network))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, host: usize, step: Step) -> Done {
+        self.world.note(format_args!("plugin    n{host} {}", describe(&step)));
+        match step {
+            Step::ListContainers => Ok(()),
+            Step::Register(id) => self.register(host, &id).map(drop),
+            Step::ForgetRemoved(id) => self.plugin_delete(host, &id),
+            Step::ForgetUnfinished(id) => {
+                self.remove_reservation(host, &id)?;
+                self.save(host, |all| drop(all.networks.remove(&id)))
+            }
+            Step::Mirror(_, spec) => {
+                let id = self.docker_create(host, spec, Role::Mirror)?;
+                self.save(host, |all| all.set_role(&id, Role::Mirror)).map(drop)
+            }
+            Step::RemoveFromDocker(id) => {
+                self.check_removable(host, &id)?;
+                self.docker_remove(host, &id)
+            }
+            Step::Merge(id) => self.merge(host, &id),
+            Step::Claim(network, spec) => {
+                let value = serde_json::to_string(&spec).ok();
+                self.write(host, CLAIMS_TABLE, &format!("{network}/{host}"), value.as_deref())
+            }
+            Step::Unclaim(network, of) => {
+                self.write(host, CLAIMS_TABLE, &format!("{network}/{of}"), None)
+            }
+            Step::RemoveFromCluster(network) => {
+                self.remove_network(host, &network, Remover::Docker)
+            }
+        }
+    }
+
+    fn remove_reservation(&mut self, host: usize, id: &DockerId) -> Done {
+        let known = self.hosts[host].files.plugin.networks.get(id).cloned().unwrap_or_default();
+        known.reservation().map_or(Ok(()), |it| self.remove_network(host, it, Remover::Docker))
+    }
+
+    /// This host's container of the project that uses `netdbctl compose`.
+    pub(super) fn data_container(&self, host: usize) -> Option<DataContainer> {
+        let machine = &self.hosts[host];
+        let container = machine.docker.containers.get(&Project::Shop)?;
+        let known =
+            machine.files.plugin.networks.get(&container.network).filter(|it| it.has_project());
+        let instance = Instance {
+            project: Project::Shop.name().into(),
+            service: SERVICE.into(),
+            networks: known
+                .and_then(StoredNetwork::cluster_id)
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
+            ..Instance::default()
+        };
+        Some(DataContainer { instance, is_running: container.is_running })
+    }
+
+    pub(super) fn record_instances(&mut self, host: usize) -> Done {
+        let (replica, containers) = (self.replica(host), Vec::from_iter(self.data_container(host)));
+        let now_us = self.now_us(host).cast_signed();
+        self.write_holders(
+            host,
+            service_names::record(replica.projects(), &host_id(host), &containers, now_us),
+        )
+    }
+
+    pub(super) fn write_holders(&mut self, host: usize, writes: Vec<Write>) -> Done {
+        writes.into_iter().try_for_each(|write| match write {
+            Write::Participation(of, mut row) => {
+                row.allowed_copies =
+                    row.allowed_copies.iter().map(|it| older::with_times(it)).collect();
+                self.set_row(host, &of, &row, true)
+            }
+            Write::Instance(of, row) => self.set_row(host, &of, &row, true),
+            Write::EraseInstance(of, row) => self.set_row(host, &of, &row, false),
+        })
+    }
+}
+
+fn describe(step: &Step) -> String {
+    match step {
+        Step::Mirror(network, _) => format!("Mirror({network})"),
+        Step::Claim(network, _) => format!("Claim({network})"),
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,123 @@
+//! Produces a *story*: random steps with the state that the model predicts after each, for a replay on real Docker.
+//! Every step settles before the next begins, so that the outcome doesn't depend on timing.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::{
+    docker::{DRIVER, Project},
+    lab::Lab,
+    steps::{Action, Step},
+};
+use crate::{
+    broken::Outcome,
+    world::{Disk, Options, World},
+};
+
+const STEPS: usize = 14;
+/// Longer than the failure detector needs.
+const DETECTION_TIME: Duration = Duration::from_secs(20);
+
+/// The steps of one seed.
+#[derive(Debug, Serialize)]
+pub struct Story {
+    steps: Vec<Told>,
+}
+
+#[derive(Debug, Serialize)]
+struct Told {
+    host: usize,
+    action: &'static str,
+    project: Option<&'static str>,
+    rule: Option<&'static str>,
+    succeeds: bool,
+    hosts: Vec<HostState>,
+}
+
+#[derive(Debug, Serialize)]
+struct HostState {
+    docker_networks: Vec<String>,
+    running: Vec<&'static str>,
+    cluster_networks: Vec<String>,
+    rules: Vec<String>,
+    holders: Vec<usize>,
+}
+
+/// Runs the story of a seed.
+///
+/// # Errors
+/// An invariant broke.
+pub fn tell(options: Options) -> Outcome<Story> {
+    let mut world = World::new(options);
+    let (mut lab, mut steps) = (Lab::start(&mut world, false)?, Vec::new());
+    for _ in 0..STEPS {
+        let host = lab.world.draws.index(lab.hosts.len());
+        let mut told =
+            Told { host, action: "", project: None, rule: None, succeeds: true, hosts: Vec::new() };
+        match lab.world.draws.index(14) {
+            0 | 1 if lab.world.is_torn() => {
+                told.action = "heal";
+                lab.world.heal();
+            }
+            0 | 1 => {
+                told.action = "partition";
+                lab.world.partition(&[vec![0]]);
+            }
+            2 if !lab.world.is_torn() => {
+                told.action = "restart";
+                lab.restart_daemon(host, Disk::Kept)?;
+            }
+            _ => {
+                let step = Step::random(&mut lab, host);
+                (told.action, told.rule) = words(step.action);
+                (told.project, told.succeeds) = (Some(step.project.name()), lab.take(step)?);
+            }
+        }
+        lab.pass(DETECTION_TIME)?;
+        if !lab.world.is_torn() {
+            lab.converge()?;
+        }
+        told.hosts =
+            (0..lab.hosts.len()).map(|host| observe(&mut lab, host)).collect::<Outcome<_>>()?;
+        steps.push(told);
+    }
+    Ok(Story { steps })
+}
+
+fn words(action: Action) -> (&'static str, Option<&'static str>) {
+    match action {
+        Action::Up => ("up", None),
+        Action::Stop => ("stop", None),
+        Action::Down => ("down", None),
+        Action::Prune => ("prune", None),
+        Action::Compose => ("compose", None),
+        Action::Undo => ("undo", None),
+        Action::Promote => ("promote", None),
+        Action::AllowCopies => ("allow-copies", None),
+        Action::PolicyAdd(rule) => ("policy-add", Some(rule)),
+        Action::PolicyRm(rule) => ("policy-rm", Some(rule)),
+    }
+}
+
+fn observe(lab: &mut Lab<'_>, host: usize) -> Outcome<HostState> {
+    let (replica, rules, holders) = (lab.replica(host), lab.rules_of(host)?, lab.holders(host));
+    let (docker, projects) = (&lab.hosts[host].docker, Project::ALL.into_iter());
+    let networks = projects.clone().filter_map(|it| docker.network_of(it));
+    Ok(HostState {
+        docker_networks: networks
+            .filter(|it| it.driver == DRIVER)
+            .map(|it| it.spec.name.clone())
+            .collect(),
+        running: projects.clone().filter(|it| docker.is_running(*it)).map(Project::name).collect(),
+        cluster_networks: projects
+            .flat_map(|it| replica.called(&it.network()))
+            .map(|it| it.name.clone())
+            .collect(),
+        rules: rules
+            .iter()
+            .map(|(project, rule)| format!("{} {rule}", project.network()))
+            .collect(),
+        holders,
+    })
+}
