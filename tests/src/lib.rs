@@ -43,6 +43,7 @@ pub mod endpoints;
 pub mod engines;
 pub mod hosts;
 pub mod image;
+pub mod json_socket;
 pub mod markdown;
 pub mod namespaces;
 pub mod node;
