@@ -4,6 +4,8 @@
 //! Each archive holds the state directories `h1` and `h2`, and the output of that version's `netdbctl` for
 //! them.
 
+pub(crate) mod docker;
+
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
 use anyhow::ensure;
