@@ -13,6 +13,7 @@
 #![cfg(target_os = "linux")]
 
 mod attach;
+mod docker_rollback;
 mod features;
 mod load;
 mod port_ranges;
