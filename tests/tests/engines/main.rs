@@ -72,6 +72,7 @@ mod podman;
 mod policies;
 mod policy_exposure;
 mod policy_stack;
+mod stories;
 mod vendor_guide;
 mod vendor_networks;
 mod why;

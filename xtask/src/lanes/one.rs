@@ -125,6 +125,9 @@ fn programs(target: &Target) -> Result<Vec<String>> {
     Ok(match target.name.as_str() {
         "loopback" => quick::select()?.examples,
         "tidy" => Vec::new(),
+        "engines" => {
+            NODE_PROGRAMS.into_iter().chain(["--bin=netdb-sim"]).map(str::to_owned).collect()
+        }
         _ if ["netnode", "netdb-tests"].contains(&target.package.as_str()) => {
             NODE_PROGRAMS.map(str::to_owned).into()
         }

@@ -150,7 +150,7 @@ pub(super) const ENGINES: Lane = Lane {
     name: "engines",
     size: Size::Ci,
     about: "netnode beside this machine's Docker, Podman and containerd; in a long run also those of Debian 13 and 14",
-    inputs: &[inputs::PROGRAMS, inputs::ENGINE_TESTS],
+    inputs: &[inputs::PROGRAMS, inputs::SIMULATOR, inputs::ENGINE_TESTS],
     limit: LIMIT,
     run: engines,
 };
