@@ -64,6 +64,7 @@ mod home_lab;
 mod host_access;
 mod kubernetes;
 mod life;
+mod move_from_bridge;
 mod names;
 mod netavark;
 mod outside;
