@@ -3,7 +3,9 @@
 //! `netdb-sim story` prints the steps of a seed, and the state that the model predicts on each host after each step.
 //! `NETDB_SEED=N` replays only that seed.
 
-use std::{collections::BTreeSet, env, fmt::Write, ops::RangeInclusive, path::Path};
+use std::{
+    collections::BTreeSet, env, fmt::Write, ops::RangeInclusive, path::Path, time::Duration,
+};
 
 use anyhow::{Context, Result, bail, ensure};
 use netdb_tests::{
@@ -13,7 +15,7 @@ use netdb_tests::{
     engines::{Engines, Machine},
     json_socket,
     node::Node,
-    wait::until,
+    wait::{until, until_in},
 };
 use netnode_api::node::MemberState;
 use serde::{Deserialize, Serialize};
@@ -32,6 +34,8 @@ volumes: { data: {} }
 "#;
 /// The line that the file of the project `blog` has in addition.
 const NETWORK: &str = r#"networks: { default: { driver: netnode, ipam: { driver: "null" } } }"#;
+/// After a partition, the plugin can take 30 seconds to try again to remove an unused network.
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 const PROJECT_LABEL: &str = "com.docker.compose.project";
 
 #[derive(Deserialize)]
@@ -201,7 +205,7 @@ impl Replay {
     async fn wait_state(&self, predicted: &[HostState]) -> Result<()> {
         let Engines { machines, cluster, .. } = &self.engines;
         ensure!(predicted.len() == machines.len(), "the step has {} hosts", predicted.len());
-        until("the hosts have the predicted state", async || {
+        until_in(SETTLE_TIMEOUT, "the hosts have the predicted state", async || {
             let mut differences = String::new();
             for (index, model) in predicted.iter().enumerate() {
                 let real = observe(&machines[index], &cluster.nodes[index], &cluster.nodes).await?;
