@@ -124,6 +124,7 @@ fn adding_a_rule_again_changes_its_rows_because_watchers_ignore_a_repeated_value
 fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
     for adds_again in [false, true] {
         let mut host = Host::with_rule();
+        let first = host.0.rows.keys().find(|key| key.0 == Kind::Named).cloned().unwrap();
         for network in 1..40 {
             host.down(network);
             host.up(network + 1);
@@ -131,6 +132,7 @@ fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
                 host.write(|it, now| it.add(&web(), &rule(network + 1), now));
             }
             assert_eq!((host.0.applying(), host.0.unbound()), (rule(network + 1), vec![]));
+            assert!(host.0.rows.contains_key(&first), "an absent host has only this row");
             assert!(host.0.rows.len() <= 5, "{:?}", host.0.rows);
         }
     }

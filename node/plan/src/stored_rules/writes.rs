@@ -166,8 +166,8 @@ impl StoredRules {
         earlier.map(|(_, row)| row.commanded_us.saturating_add(1)).fold(context.now_us, u64::max)
     }
 
-    /// Writes a named row for each of one network's rules, and deletes the rows that it replaces. The latest of those
-    /// stays, in case another host receives the deletions first.
+    /// Writes a named row for each of one network's rules, and deletes the rows that it replaces. Two of those stay,
+    /// because another host may receive the deletions first: the latest, and the oldest, which even an absent host has.
     fn write_named(
         &self,
         name: &Name,
@@ -188,6 +188,7 @@ impl StoredRules {
                 it.key.0 == Kind::Named && *it.key != write.key && is_replaced(it.origin)
             });
             earlier.sort_by_key(|it| Reverse((it.commanded_us, it.key)));
+            earlier.pop();
             deletions.extend(earlier.iter().skip(1).map(|it| Write::delete(it.key)));
             writes.extend((!self.rows.contains_key(&write.key)).then_some(write));
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::compose::{Instance, OnHost, Projects};
 use netnode_lifecycle::ids::DockerId;
-use netnode_plan::records::NetworkId;
+use netnode_plan::{records::NetworkId, stored_rules::Kind};
 
 use super::{
     docker::{Project, SERVICE},
@@ -217,7 +217,18 @@ impl Lab<'_> {
             let holds = copy != host || !self.holders(host).contains(&host);
             self.ensure(NAMES_STAY, holds, || format!("the copy on n{host} has got the names"))?;
         }
-        self.history.known.extend(rules.into_iter().map(|rule| (host, rule)));
+        // A bound row that arrives alone can be followed at once by its deletion, before the named row arrives.
+        let is_named = |(project, rule): &Rule| {
+            let mut named = replica
+                .rule_rows
+                .iter()
+                .filter(|((kind, it), _)| *kind == Kind::Named && it.rule == *rule);
+            named.any(|(_, row)| {
+                row.name.as_ref().is_some_and(|it| it.as_str() == project.network())
+            })
+        };
+        let known = rules.into_iter().filter(|rule| self.is_mixed || is_named(rule));
+        self.history.known.extend(known.map(|rule| (host, rule)));
         self.history.learned.extend(replica.tables.catalog().iter().map(|(id, _)| (host, id)));
         Ok(())
     }
@@ -330,11 +341,14 @@ impl History {
     }
 }
 
-/// Finds a copy and its original on hosts that both take part in the project.
+/// Finds a copy and its original, on a network that both their hosts still use for the project.
 fn copied(projects: &Projects, selects: impl Fn(&OnHost<Instance>) -> bool) -> Option<Names> {
-    let takes_part = |id: &String| projects.participants.iter().any(|it| it.host_id == *id);
-    let (copy, first) = projects.copies().find(|(copy, first)| {
-        selects(copy) && takes_part(&copy.host_id) && takes_part(&first.host_id)
-    })?;
+    let takes_part = |of: &OnHost<Instance>| {
+        let mut users = of.record.networks.iter().flat_map(|id| projects.users_of(id));
+        users.any(|it| it.host_id == of.host_id)
+    };
+    let (copy, first) = projects
+        .copies()
+        .find(|(copy, first)| selects(copy) && takes_part(copy) && takes_part(first))?;
     Some(Names::Copied(first.host_id.parse().ok()?, copy.host_id.parse().ok()?))
 }
