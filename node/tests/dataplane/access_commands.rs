@@ -100,7 +100,10 @@ fn policy_rules_added_by_command_are_validated_limited_in_number_and_removable()
         0,
         &["any\tallow\tnone\tisolate", "any\tegress\tnone\tcommand"],
     );
-    let has_rows = || run(&site, 0, "table dump --json", 0, &[]).contains("policy-rules");
+    let has_rows = || {
+        let rows = run(&site, 0, "table dump --json", 0, &[]);
+        rows.contains("\"policy-rules\"") || rows.contains("\"kept-policy-rules\"")
+    };
     assert!(has_rows());
     run(&site, 0, "network rm shop", 0, &[]);
     assert!(!has_rows());

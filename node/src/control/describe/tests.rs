@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
+use netnode_plan::stored_rules::Kind;
+
 use super::*;
 
 /// The calls that open or write a table, each with the position of the argument that names the table.
@@ -28,9 +30,9 @@ fn constants<'a>(source: &'a str, name: &str) -> Vec<&'a str> {
 #[test]
 fn every_table_that_netnode_opens_has_a_decoder() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let crates = ["src", "api/src", "cni/src", "docker/src", "plan/src"];
+    let crates = ["src", "api/src", "cni/src", "docker/src", "lifecycle/src", "plan/src"];
     let source = crates.map(|it| sources(&root.join(it))).concat().concat();
-    let mut opened = BTreeSet::new();
+    let mut opened = BTreeSet::from(Kind::ALL.map(Kind::table));
     for (call, position) in CALLS {
         for rest in source.split(call).skip(1) {
             let argument = rest.split([',', ')']).nth(position).unwrap().trim();
