@@ -1,12 +1,17 @@
 //! The Compose projects that `netdbctl compose` has put on cluster networks, and the rule that decides which host
 //! answers for a service that keeps data.
 //!
-//! Both tables are cluster-wide and hold JSON. Older releases replicate them without reading them.
+//! The tables are cluster-wide and hold JSON. Older releases replicate them without reading them.
+
+mod pins;
+mod placement;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+pub use self::{pins::Pin, placement::Placement};
 
 /// Marks a network that `netdbctl compose` created. The value is the project's name.
 pub const PROJECT_LABEL: &str = "netnode.project";
@@ -132,6 +137,12 @@ pub struct Projects {
     /// Whether a host's release ignores the times in `allowed_copies`.
     #[serde(default)]
     pub has_older_hosts: bool,
+    /// The services that `netdbctl compose place` has put on each host.
+    #[serde(default)]
+    pub placements: Vec<OnHost<Placement>>,
+    /// The stable addresses of placed services.
+    #[serde(default)]
+    pub pins: Vec<OnHost<Pin>>,
 }
 
 impl Projects {

@@ -9,7 +9,8 @@ use super::tables::cluster_table;
 /// Omits the facts about other hosts' releases, because only `netdbctl` needs them.
 pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
     let (participants, instances) = (records(db).await?, records(db).await?);
-    let mut all = Projects { participants, instances, ..Projects::default() };
+    let (placements, pins) = (records(db).await?, records(db).await?);
+    let mut all = Projects { participants, instances, placements, pins, ..Projects::default() };
     all.restore_originals();
     Ok(all)
 }

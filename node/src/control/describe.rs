@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64;
 use netdb::{CLUSTER_NETWORK, ClusterId, Entry, NodeId};
 use netnode_api::{
-    compose::{HostRow, Instance, Participation},
+    compose::{HostRow, Instance, Participation, Pin, Placement},
     networks::PODMAN_CLAIMS_TABLE,
 };
 use netnode_plan::{
@@ -72,6 +72,8 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (PODMAN_CLAIMS_TABLE, &[plugin_key]),
     (Participation::TABLE, &[plugin_key, json_value]),
     (Instance::TABLE, &[plugin_key, json_value]),
+    (Placement::TABLE, &[plugin_key, json_value]),
+    (Pin::TABLE, &[plugin_key, json_value]),
 ];
 
 /// The tables in the scope of each network.

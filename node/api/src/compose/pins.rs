@@ -1,0 +1,34 @@
+//! The addresses that placed services keep while their containers are stopped or removed.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::HostRow;
+
+/// The stable addresses of a placed service on one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Pin {
+    /// The name of the project.
+    pub project: String,
+    /// The name of the service in the Compose file.
+    pub service: String,
+    /// The ID of the cluster network.
+    pub network: String,
+    /// The addresses that netnode chose. A second container of the service gets other addresses.
+    pub chosen: BTreeSet<IpAddr>,
+    /// The addresses that the project's own files ask for.
+    pub fixed: BTreeSet<IpAddr>,
+    /// The names of the service's first container on the network, in lower case.
+    pub names: BTreeSet<String>,
+}
+
+impl HostRow for Pin {
+    const TABLE: &str = "compose-addresses";
+
+    fn subject(&self) -> String {
+        format!("{}/{}/{}", self.project, self.service, self.network)
+    }
+}
