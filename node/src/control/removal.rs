@@ -91,8 +91,7 @@ pub(super) async fn remove(
 
 /// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.
 async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
-    let mut kept = control.networks.stored_rules().kept().into_iter();
-    let Some((name, rules)) = kept.find(|(it, _)| it.as_str() == name) else { return Ok(false) };
+    let Some((name, rules)) = control.networks.kept_rules(name) else { return Ok(false) };
     control.networks.remove_rules(&name, &rules, Reach::Known).await?;
     control.record_network_event(name.as_str(), "had its kept policy rules removed").await;
     Ok(true)

@@ -225,11 +225,11 @@ impl Networks {
             reserved.created_spaces = index + 1;
         }
         if record.supports_policies() {
-            self.change_rules(|stored, _| stored.before_creation(id, &record.name)).await?;
+            self.move_rules(|stored, _| stored.before_creation(id, &record.name)).await?;
         }
         self.table.create(id.0, records::encode(&record)).await?;
         wait_until_visible(&self.tables.catalog, |catalog| catalog.get(id).is_some()).await;
-        if let Err(error) = self.change_rules(|it, context| it.after_creation(id, context)).await {
+        if let Err(error) = self.move_rules(|it, context| it.after_creation(id, context)).await {
             tracing::info!(%error, "failed to delete redundant rows of policy rules");
         }
         self.wait_for_shares(id, &record).await?;

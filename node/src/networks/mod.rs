@@ -259,7 +259,7 @@ impl Networks {
             self.change_local(id, move |local| local.set(id, None).map(|()| None)).await??;
             return Ok(id);
         }
-        self.change_rules(|stored, _| stored.before_removal(id)).await?;
+        self.move_rules(|stored, _| stored.before_removal(id)).await?;
         match self.table.delete(id.0).await {
             // A concurrent request has removed the network.
             Err(WriteError::Refused(WriteRefused::NotFound)) => {
@@ -273,7 +273,7 @@ impl Networks {
         for (space, _) in listed.record.spaces(id) {
             self.ipam.close(space, true).await?;
         }
-        self.change_rules(|stored, _| stored.after_removal(id)).await?;
+        self.move_rules(|stored, _| stored.after_removal(id)).await?;
         Ok(id)
     }
 

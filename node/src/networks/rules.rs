@@ -57,6 +57,11 @@ impl Networks {
         self.tables.rules.borrow().clone()
     }
 
+    /// The rules that wait for a network with this name to be created, if there are any.
+    pub(crate) fn kept_rules(&self, name: &str) -> Option<(Name, BTreeSet<StoredRule>)> {
+        self.stored_rules().kept().into_iter().find(|(it, _)| it.as_str() == name)
+    }
+
     /// Adds rules to the network `name`, and returns when they are in the catalog. Adds nothing if a limit is exceeded.
     pub(crate) async fn add_rules(
         &self,
@@ -81,6 +86,16 @@ impl Networks {
         reach: Reach,
     ) -> Result<(), WriteError> {
         self.change_rules(|stored, context| stored.remove(name, rules, reach, context)).await
+    }
+
+    /// Like [`Self::change_rules`], for writes that only copy or delete rows. Most clusters have no rules, and their
+    /// networks are created and removed without listing the hosts or reading a file.
+    pub(super) async fn move_rules(
+        &self,
+        decide: impl FnOnce(&StoredRules, Context) -> Batches,
+    ) -> Result<(), WriteError> {
+        self.tables.latest().await?;
+        if self.stored_rules().is_empty() { Ok(()) } else { self.change_rules(decide).await }
     }
 
     /// Applies the writes that `decide` returns for the latest rows, and returns when the catalog reflects them.

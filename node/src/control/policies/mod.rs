@@ -131,8 +131,7 @@ async fn remove_kept(
     network: &str,
     wanted: &ChangeRules,
 ) -> Result<Option<ChangedRules>, ApiError> {
-    let mut kept = control.networks.stored_rules().kept().into_iter();
-    let Some((name, stored)) = kept.find(|(name, _)| name.as_str() == network) else {
+    let Some((name, stored)) = control.networks.kept_rules(network) else {
         return Ok(None);
     };
     let (id, short) = (StoredRules::NO_NETWORK, wanted.subject.to_ascii_lowercase());
