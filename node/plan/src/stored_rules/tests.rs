@@ -93,6 +93,17 @@ fn a_removal_cancels_the_copies_that_an_outdated_host_makes_later() {
 }
 
 #[test]
+fn an_interrupted_addition_survives_the_network_removal_of_an_outdated_host() {
+    let mut host = Host(StoredRules::default(), 1);
+    host.up(1);
+    host.write(|it, now| it.add(&web(), &rule(1), now).into_iter().take(1).collect());
+    assert_eq!(host.0.applying(), rule(1));
+    host.0.handle_network(id(1), None);
+    host.0.handle_row((Kind::Bound, rule(1).pop_first().unwrap()), None);
+    assert_eq!(host.0.kept(), [(web(), rule(0))].into());
+}
+
+#[test]
 fn two_networks_with_one_name_have_separate_rules() {
     let mut host = Host::with_rule();
     host.learn_of(2);

@@ -47,12 +47,13 @@ impl StoredRules {
     /// Adds rules to the existing network `name`, or confirms them.
     pub fn add(&self, name: &Name, rules: &BTreeSet<StoredRule>, context: Context) -> Batches {
         let time_us = self.time_of_command(name, context);
-        let mut all = batches([rules.iter().map(|rule| Write::bound(rule, time_us)).collect()]);
-        if !context.has_older_hosts {
-            let timed = rules.iter().map(|rule| (rule.clone(), time_us));
-            all.extend(self.write_named(name, timed.collect(), Occasion::Command));
+        let bound = batches([rules.iter().map(|rule| Write::bound(rule, time_us)).collect()]);
+        if context.has_older_hosts {
+            return bound;
         }
-        all
+        // The named rows come first. If a crash left only a bound row, an outdated host could delete it by its key.
+        let timed = rules.iter().map(|rule| (rule.clone(), time_us));
+        [self.write_named(name, timed.collect(), Occasion::Command), bound].concat()
     }
 
     /// Removes rules from their network, which is called `name` and need not exist. If this host knows another network
