@@ -32,7 +32,7 @@ const LOSER_WINS: Break = Break {
 };
 
 /// Each of these mutations needs a separate build, so only long runs include them.
-const OTHERS: [Break; 14] = [
+const OTHERS: [Break; 15] = [
     Break {
         what: "merge: the write that arrives last wins",
         file: "netdb/core/src/replica/mod.rs",
@@ -127,8 +127,15 @@ const OTHERS: [Break; 14] = [
     Break {
         what: "copies: `down` and `up` on the first host move the names to the copy",
         file: "node/lifecycle/src/service_names/containers.rs",
-        rule: "row.has_copy = copied.contains_key(key);\n        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);",
+        rule: "row.has_copy = copied.contains(key);\n        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);",
         broken: "let _ = key;\n        let first = projects.ranking(row).first().copied().filter(|_| false);",
+        shows: "lifecycle",
+    },
+    Break {
+        what: "copies: after `down`, an empty database on another host gets the names",
+        file: "node/lifecycle/src/service_names/containers.rs",
+        rule: "row.is_lasting && is_first",
+        broken: "row.is_lasting && !is_first",
         shows: "lifecycle",
     },
 ];

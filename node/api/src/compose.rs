@@ -83,7 +83,7 @@ pub struct Instance {
     pub project: String,
     /// The name of the service in the Compose file.
     pub service: String,
-    /// The IDs of the container's networks that `netdbctl compose` created.
+    /// The IDs of the networks that `netdbctl compose` created for the container or its project.
     pub networks: BTreeSet<String>,
     /// The instance with the lowest rank has the service's names.
     pub rank: i64,
@@ -91,6 +91,12 @@ pub struct Instance {
     pub has_copy: bool,
     /// For a copy, the host ID and rank of the instance that has the names.
     pub original: Option<(String, i64)>,
+    /// Whether the data is in a named volume or a bind mount. If so, the first host's record outlasts the container.
+    pub is_lasting: bool,
+    /// Whether the record has outlasted the container.
+    pub is_removed: bool,
+    /// The container names, host names and aliases of the containers, in lower case, if they are known.
+    pub names: Option<BTreeSet<String>>,
 }
 
 impl HostRow for Instance {
@@ -106,6 +112,18 @@ impl Instance {
     fn competes_with(&self, other: &Self) -> bool {
         (&self.project, &self.service) == (&other.project, &other.service)
             && !self.networks.is_disjoint(&other.networks)
+    }
+
+    /// Whether each instance has a name that the other lacks, as the members of a database cluster do.
+    pub fn has_other_names_than(&self, other: &Self) -> bool {
+        let both = self.names.as_ref().zip(other.names.as_ref());
+        both.is_some_and(|(own, other)| !own.is_subset(other) && !other.is_subset(own))
+    }
+
+    /// Whether `promote` put this instance before `next`. The command sets a negative rank, or in release 0.4.0 the
+    /// preceding rank.
+    pub fn was_promoted_over(&self, next: &Self) -> bool {
+        self.rank < 0 || self.rank.saturating_add(1) == next.rank
     }
 }
 
@@ -152,7 +170,7 @@ impl Projects {
             self.instances.iter().filter_map(|it| self.lost_original(it)).collect::<Vec<_>>()
         {
             self.instances.retain(|it| {
-                it.host_id != original.host_id || !it.record.competes_with(&original.record)
+                it.host_id != original.host_id || it.record.subject() != original.record.subject()
             });
             self.instances.push(original);
         }
@@ -163,10 +181,12 @@ impl Projects {
         let user = self
             .participants
             .iter()
-            .find(|it| it.host_id == id && it.record.project == of.project)?;
+            .find(|it| it.host_id == id && it.record.project == of.project)
+            .filter(|it| !it.record.networks.is_disjoint(&of.networks))?;
         let OnHost { host_id, host, is_self, is_expired, .. } = user.clone();
         // `original` stays set. The host clears it, and thereby stores the rank, which must outlast the copy's expiry.
-        let record = Instance { rank, has_copy: true, ..of.clone() };
+        let record =
+            Instance { rank, has_copy: true, is_lasting: false, names: None, ..of.clone() };
         let is_lost = !copy.is_expired
             && !self.allows_copies(of)
             && rank < self.ranking(of).first()?.record.rank;
@@ -205,9 +225,48 @@ impl Projects {
         ranking.iter().find(|it| it.is_self).map_or(next, |own| own.record.rank)
     }
 
+    /// A local instance with all networks that this host uses for its project. An update that moves the service to a new
+    /// network thereby leaves the names with their host.
+    pub fn with_project_networks(&self, local: &Instance) -> Instance {
+        let mut local = local.clone();
+        local
+            .networks
+            .extend(self.own(&local.project).into_iter().flat_map(|it| it.networks.clone()));
+        local
+    }
+
     /// Whether the service's names must not lead to a local instance, which need not be recorded yet.
     pub fn is_copy(&self, local: &Instance) -> bool {
-        !self.allows_copies(local) && self.ranking(local).first().is_some_and(|it| !it.is_self)
+        self.names_of_copy(local).is_some()
+    }
+
+    /// If a local instance is a copy, the names that lead to it nevertheless: those that all earlier instances are known
+    /// not to have. They never include the name of the service.
+    pub fn names_of_copy(&self, local: &Instance) -> Option<BTreeSet<String>> {
+        let mut earlier = self.ranking(&self.with_project_networks(local));
+        earlier.truncate(earlier.iter().position(|it| it.is_self).unwrap_or(usize::MAX));
+        let is_free = |name: &&String| {
+            !name.eq_ignore_ascii_case(&local.service)
+                && earlier
+                    .iter()
+                    .all(|it| it.record.names.as_ref().is_some_and(|all| !all.contains(*name)))
+        };
+        (!earlier.is_empty() && !self.allows_copies(local))
+            .then(|| local.names.iter().flatten().filter(is_free).cloned().collect())
+    }
+
+    /// The instance that has the names of one of this host's services, unless all instances have them.
+    pub fn holder(&self, project: &str, service: &str) -> Option<&OnHost<Instance>> {
+        let of =
+            Instance { project: project.into(), service: service.into(), ..Instance::default() };
+        let ranking = self.ranking(&self.with_project_networks(&of));
+        ranking.first().copied().filter(|_| !self.allows_copies(&of))
+    }
+
+    /// Whether the names of a service lead to this instance, and to no other.
+    pub fn is_only_holder(&self, instance: &OnHost<Instance>) -> bool {
+        !self.allows_copies(&instance.record)
+            && self.ranking(&instance.record).first() == Some(&instance)
     }
 
     fn allows_copies(&self, of: &Instance) -> bool {
@@ -282,10 +341,13 @@ mod tests {
             ("down", vec![copy(2)], "a", true),
             ("down and up", vec![copy(2), ("a", db("n", 3))], "a", true),
             ("undo", vec![copy(2)], "b", false),
+            ("another network", vec![copy(2)], "a", false),
             ("moved by the user", vec![copy(0)], "a", false),
         ] {
             let mut all = projects(&rows);
-            let record = Participation { project: "shop".into(), ..Participation::default() };
+            let networks = [if case == "another network" { "m" } else { "n" }.into()].into();
+            let record =
+                Participation { project: "shop".into(), networks, ..Participation::default() };
             all.participants.push(OnHost { host_id: user.into(), record, ..OnHost::default() });
             all.restore_originals();
             assert_eq!(all.is_copy(&db("n", 0)), is_copy, "{case}");
@@ -294,6 +356,40 @@ mod tests {
             let wanted = Instance { has_copy: true, ..db("n", 1) };
             assert!(all.instances.iter().all(|it| it.record != wanted), "{case}");
         }
+    }
+
+    #[test]
+    fn a_copy_keeps_only_the_names_that_all_earlier_instances_are_known_not_to_have() {
+        let named = |rank, names: &str| {
+            let names = (!names.is_empty()).then(|| names.split(' ').map(Into::into).collect());
+            Instance { names, ..db("n", rank) }
+        };
+        let own = named(3, "db store db-b");
+        for (first, second, kept) in [
+            ("store db-a", "store db-c", "db-b"),
+            ("store db-a", "store db-b", ""),
+            ("db-a", "db-c", "db-b store"),
+            ("", "db-c", ""),
+        ] {
+            let all = projects(&[
+                ("a", named(1, first)),
+                ("c", named(2, second)),
+                ("b", own.clone()),
+                ("d", named(4, "db-b")),
+            ]);
+            let found = Vec::from_iter(all.names_of_copy(&own).unwrap());
+            assert_eq!(found.join(" "), kept, "{first}, {second}");
+        }
+    }
+
+    #[test]
+    fn a_service_that_an_update_moves_to_a_new_network_is_still_a_copy() {
+        let mut all = projects(&[("a", db("old", 1))]);
+        let networks = ["old", "new"].map(Into::into).into();
+        let record = Participation { project: "shop".into(), networks, ..Participation::default() };
+        all.participants.push(OnHost { is_self: true, record, ..OnHost::default() });
+        assert!(all.is_copy(&db("new", 0)));
+        assert_eq!(all.holder("shop", "db").unwrap().host_id, "a");
     }
 
     #[test]

@@ -9,13 +9,13 @@ use std::{
 
 use netnode_api::values::Driver;
 use netnode_lifecycle::{
-    ids::{ClusterId, DockerId},
+    ids::DockerId,
     stored::{Role, StoredNetwork, StoredNetworks},
 };
 use netnode_runtime::{lock, state_file::StateFile};
 use serde::{Deserialize, Serialize};
 
-use crate::{error::Result, health::StopPeriod};
+use crate::{engine::NetworkSettings, error::Result, health::StopPeriod};
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -90,16 +90,17 @@ impl State {
         lock(&self.content).stored.docker.networks.get(id).cloned()
     }
 
-    /// The cluster's ID of the Docker network `id`, if `netdbctl compose` created it.
-    pub(crate) fn project_network(&self, id: &str) -> Option<ClusterId> {
-        lock(&self.content)
-            .stored
-            .docker
-            .networks
-            .get(id)
-            .filter(|it| it.has_project())?
-            .cluster_id()
-            .cloned()
+    /// The cluster's IDs of those networks of a container that `netdbctl compose` created. A container that has never
+    /// run has only the names of its networks.
+    pub(crate) fn project_networks(&self, on: &NetworkSettings) -> BTreeSet<String> {
+        let content = lock(&self.content);
+        let all = content.stored.docker.networks.iter().filter(|(_, it)| it.has_project());
+        let used = all.filter(|(id, known)| {
+            on.networks.iter().any(|(name, it)| {
+                **id == it.network_id || (it.network_id.is_empty() && known.name() == Some(name))
+            })
+        });
+        used.filter_map(|(_, it)| Some(it.cluster_id()?.to_string())).collect()
     }
 
     /// Whether the Docker network with this ID is a netnode overlay.

@@ -388,8 +388,8 @@ impl SandboxNames {
 impl Names for SandboxNames {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
         let order = self.order.fetch_add(1, Ordering::Relaxed);
-        let found =
-            self.with_scope(Some(name), |scope| match (scope.resolve(name), scope.hostname) {
+        let found = self.with_scope(Some(name), |scope| {
+            let found = match (scope.resolve(name), scope.hostname) {
                 (Resolution::Addresses(all), _) => docker::write_rotated(&all, family, order, out),
                 (Resolution::Cluster(name), Some(own)) => {
                     own.addresses(&scope.view, (&name, family), order, out)
@@ -397,7 +397,10 @@ impl Names for SandboxNames {
                 (Resolution::Cluster(name), None) => {
                     scope.view.addresses(&name, family, order, out)
                 }
-            });
+            };
+            let is_withheld = || scope.described.is_some_and(|it| it.resolver.is_withheld(name));
+            if found == Verdict::NotOurs && is_withheld() { Verdict::NoData } else { found }
+        });
         let data = self.store.read();
         let podman = data.podman_container(&self.path).filter(|_| found == Verdict::NotOurs);
         let found = match podman.and_then(|it| it.addresses(name)) {

@@ -65,6 +65,7 @@ fn tune(options: &mut Options) {
 
 fn run(world: &mut World, is_mixed: bool) -> Outcome {
     let mut lab = Lab::start(world, is_mixed)?;
+    lab.has_named_volume = lab.world.draws.index(2) == 0;
     for _ in 0..ROUNDS {
         for _ in 0..STEPS_PER_ROUND {
             if lab.world.draws.index(4) == 0 {

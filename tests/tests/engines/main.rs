@@ -42,6 +42,7 @@ mod beside;
 mod cni;
 mod compose_names;
 mod compose_services;
+mod data_names;
 mod differential;
 mod differential_egress;
 mod discovery;

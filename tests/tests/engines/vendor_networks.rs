@@ -143,7 +143,7 @@ async fn check_copy(a: &Machine, b: &Machine) {
 /// Runs each command that `doctor` prints, outside the project's directory. Afterwards, the second host has a copy again.
 async fn check_remedies(a: &Machine, b: &Machine) {
     let (first, copy) = (address(a, "database").await, address(b, "database").await);
-    let [remove, promote, allow] = wait_remedies(b).await;
+    let [promote, allow, remove] = wait_remedies(b).await;
     for (host, command, expected) in
         [(b, &allow, &[&*first, &*copy][..]), (b, &promote, &[&*copy]), (a, &promote, &[&*first])]
     {
@@ -156,7 +156,7 @@ async fn check_remedies(a: &Machine, b: &Machine) {
 }
 
 /// Waits until `doctor` reports a copy as a fault, and returns the commands in that finding.
-async fn wait_remedies(host: &Machine) -> [String; 3] {
+pub(crate) async fn wait_remedies(host: &Machine) -> [String; 3] {
     let reported = until("doctor reports the copy", async || {
         let report = shell_in(host, ".", "! netdbctl doctor --json").await?;
         let (_, finding) = report.split_once("second copy").with_context(|| report.clone())?;
@@ -167,7 +167,7 @@ async fn wait_remedies(host: &Machine) -> [String; 3] {
 }
 
 /// Waits until each name resolves to exactly these addresses.
-async fn wait_names(host: &Machine, names: &[&str], addresses: &[&str]) {
+pub(crate) async fn wait_names(host: &Machine, names: &[&str], addresses: &[&str]) {
     let mut addresses = addresses.to_vec();
     addresses.sort_unstable();
     until(&format!("{names:?} resolve to {addresses:?}"), async || {
@@ -180,7 +180,7 @@ async fn wait_names(host: &Machine, names: &[&str], addresses: &[&str]) {
 }
 
 /// Returns the sorted IPv4 addresses of each name, as the container `client` sees them.
-async fn resolve(host: &Machine, names: &[&str]) -> Vec<String> {
+pub(crate) async fn resolve(host: &Machine, names: &[&str]) -> Vec<String> {
     let lookup = "nslookup -type=a $name. | sed -n 's/^Address: //p' | sort";
     let script = format!("for name in {}; do echo =$({lookup}); done", names.join(" "));
     let output = host.docker(&["exec", "client", "sh", "-c", &script]).await.unwrap();
@@ -194,7 +194,7 @@ async fn address(host: &Machine, container: &str) -> String {
     address
 }
 
-async fn run(host: &Machine, command: &str) -> String {
+pub(crate) async fn run(host: &Machine, command: &str) -> String {
     println!("{command}");
     shell_in(host, "shop", command).await.unwrap()
 }

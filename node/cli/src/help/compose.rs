@@ -17,7 +17,8 @@ Examples:
   netdbctl compose undo";
 
 pub(crate) const PROMOTE: &str = "\
-A service with writable volumes has its names on the host that ran it first.
+A service with writable volumes has its names on the host that ran it first,
+also after `docker compose down`. Start the service on this host first.
 This command copies no data, and reverts `allow-copies`.
 
 Examples:

@@ -62,7 +62,7 @@ impl Plugin {
         };
         // An endpoint with aliases already has its names from an earlier `Join`.
         let unnamed = match container.filter(|_| endpoint.aliases.is_empty()) {
-            Some(it) if may_be_copy(&self.env, it, &request.network_id).await => None,
+            Some(it) if may_be_copy(&self.env, it).await => None,
             unnamed => unnamed,
         };
         register_early(&self.env, &key, unnamed, &rules).await?;

@@ -111,18 +111,12 @@ impl Review {
         for container in containers.iter().filter(|it| it.is_running()) {
             let spec = service_spec(container.name(), &container.labels);
             if let Some(row) = spec.and_then(|spec| rows.get_mut(&spec.service)) {
-                for joined in container.network_settings.networks.values() {
-                    if let Some(on) = env
-                        .state
-                        .project_network(&joined.network_id)
-                        .and_then(|id| row.get_mut(&*id))
-                    {
-                        on.hides_copies = compose_project(&container.labels).is_some();
-                    }
-                }
+                let hides_copies = compose_project(&container.labels).is_some()
+                    && !env.state.project_networks(&container.network_settings).is_empty();
                 let mistakes =
                     policies.label_policy(env, &container.id, &container.labels).await.mistakes;
                 for on in row.values_mut() {
+                    on.hides_copies |= hides_copies;
                     on.add_mistakes(&mistakes);
                 }
             }

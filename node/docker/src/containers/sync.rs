@@ -23,7 +23,11 @@ use crate::{
         ports::duplicate_port_warning,
     },
     notes::{Note, record_attempt},
-    services::{backends::join_services, copies, endpoint::ContainerEndpoint},
+    services::{
+        backends::join_services,
+        copies::{self, CopyNames},
+        endpoint::ContainerEndpoint,
+    },
 };
 
 impl Plugin {
@@ -100,13 +104,15 @@ impl Plugin {
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
         let Container { config, mounts, network_settings, .. } = &container;
         let instance = copies::instance(env, &config.labels, mounts, network_settings);
-        let is_copy = copies::is_copy(env, instance.as_ref()).await?;
+        let has_data = instance.is_some();
+        let copy = copies::names_of_copy(env, &container, instance).await?;
         let mut info = container_info(env, &container, stop.is_some()).await?;
-        if is_copy {
+        if let Some(copy) = &copy {
             Arc::make_mut(&mut info.description).hide_from_proxies();
+            info.withheld_names.clone_from(&copy.withheld);
         }
         env.inventory.put(id, Some(info));
-        let endpoints = endpoints(env, &container, instance.is_some(), is_copy).await?;
+        let endpoints = endpoints(env, &container, has_data, copy.as_ref()).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
 
@@ -117,7 +123,7 @@ impl Plugin {
         attached: &mut ContainerEndpoint,
         health: Health,
     ) -> Result<()> {
-        let ContainerEndpoint { key, endpoint, aliases, notes, is_copy, .. } = attached;
+        let ContainerEndpoint { key, endpoint, aliases, notes, copy, .. } = attached;
         if endpoint.netns == HOST_NETNS && !self.hand_overs.is_running(key) {
             // netnode still records the endpoint as being in the host's namespace, so netnode was restarted before it
             // learned which sandbox Docker moved the interface into. Report the sandbox again.
@@ -131,8 +137,11 @@ impl Plugin {
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
         let mut change = ChangeEndpoint::default();
-        if *is_copy {
-            wanted.aliases.retain(|alias| container.id.get(..SHORT_ID_LEN) == Some(alias));
+        if let Some(CopyNames { kept, .. }) = copy {
+            wanted.aliases.retain(|alias| {
+                container.id.get(..SHORT_ID_LEN) == Some(alias)
+                    || kept.contains(&alias.to_ascii_lowercase())
+            });
             change.service = endpoint.backend.take().map(|_| String::new());
         }
         let aliases: BTreeSet<String> = endpoint.aliases.iter().cloned().collect();
@@ -196,7 +205,7 @@ async fn endpoints(
     env: &Env,
     container: &Container,
     has_data: bool,
-    is_copy: bool,
+    copy: Option<&CopyNames>,
 ) -> Result<Vec<ContainerEndpoint>> {
     let (mut endpoints, labels) = (Vec::new(), &container.config.labels);
     let networks = container.network_settings.networks.values();
@@ -215,7 +224,7 @@ async fn endpoints(
             is_internal: known.settings.internal,
             is_local: known.is_local(),
             shared_names: known.has_project().then(|| shared_names(labels, &guarded)),
-            is_copy: is_copy && known.has_project(),
+            copy: copy.filter(|_| !known.is_local()).cloned(),
             notes: Vec::new(),
         });
     }

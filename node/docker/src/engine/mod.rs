@@ -33,7 +33,8 @@ use tokio::{net::UnixStream, time::timeout};
 
 pub use dns::DnsSettings;
 pub(crate) use objects::{
-    Actor, Container, ContainerNetwork, ContainerSummary, Event, ListedPort, Mount, NetworkSettings,
+    Actor, Container, ContainerNetwork, ContainerSummary, Event, ListedPort, Mount,
+    NetworkSettings, Volume,
 };
 
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
@@ -205,6 +206,10 @@ impl Engine {
     /// Inspects a container. If the container is starting, Docker responds only after the start.
     pub(crate) async fn container(&self, id: &str) -> Result<Container, EngineError> {
         self.get(&format!("/containers/{id}/json")).await
+    }
+
+    pub(crate) async fn volume(&self, name: &str) -> Result<Volume, EngineError> {
+        self.get(&format!("/volumes/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).await
     }
 
     /// Subscribes to container and network events.

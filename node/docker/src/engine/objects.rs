@@ -77,11 +77,22 @@ impl ListedPort {
 pub(crate) struct Mount {
     #[serde(rename = "Type")]
     pub(crate) kind: String,
+    /// The name of a volume.
+    pub(crate) name: String,
     pub(crate) driver: String,
     pub(crate) source: String,
     pub(crate) destination: String,
     #[serde(rename = "RW")]
     pub(crate) is_writable: bool,
+}
+
+/// The result of inspecting a volume.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Volume {
+    /// The options of the volume's driver.
+    #[serde(deserialize_with = "or_default")]
+    pub(crate) options: BTreeMap<String, String>,
 }
 
 impl ContainerSummary {

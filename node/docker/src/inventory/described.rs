@@ -46,6 +46,9 @@ pub struct LocalContainer {
     pub(super) project: Option<String>,
     /// The names that resolve to the container itself when it asks for them.
     pub(super) own_names: BTreeSet<String>,
+    /// The names that don't lead to the container on netnode's networks, because it is a copy of a service.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) withheld_names: BTreeSet<String>,
     /// The target container of each alias from `links:`.
     pub(super) links: BTreeMap<String, String>,
     /// The networks in DNS lookup order; empty unless the container is running.
@@ -129,6 +132,7 @@ impl LocalContainer {
         Self {
             name: name.to_ascii_lowercase(),
             own_names: own_names(container, service.is_some()),
+            withheld_names: BTreeSet::new(),
             links: links.collect(),
             networks: joined.into_iter().map(attachment).collect(),
             ports: docker_ports(container),

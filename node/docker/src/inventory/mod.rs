@@ -61,6 +61,8 @@ pub struct Index {
     by_endpoint: BTreeMap<String, String>,
     /// Container IDs by DNS name, for networks that Docker manages.
     by_name: BTreeMap<String, BTreeSet<String>>,
+    /// The IDs of the containers that withhold names.
+    copies: BTreeSet<String>,
     /// The service name of each newly created container that has not been inspected yet, by container ID. Docker
     /// doesn't answer an inspection while the container starts.
     created: BTreeMap<String, String>,
@@ -284,6 +286,10 @@ impl Index {
             for name in &attachment.names {
                 self.by_name.entry(name.clone()).or_default().insert(id.to_owned());
             }
+        }
+        self.copies.remove(id);
+        if described.as_ref().is_some_and(|it| !it.withheld_names.is_empty()) {
+            self.copies.insert(id.to_owned());
         }
         let has_ports = |container: &Arc<LocalContainer>| !container.ports.is_empty();
         let ports_changed = before.iter().chain(&described).any(has_ports);

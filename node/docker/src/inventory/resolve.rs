@@ -96,6 +96,21 @@ impl Resolver<'_> {
         Resolution::Cluster(in_cluster)
     }
 
+    /// Whether Docker's resolver would answer a lower-case name with a copy of a service on one of netnode's networks.
+    /// Such a query must not be forwarded, even if no host has the name at present.
+    pub fn is_withheld(&self, name: &str) -> bool {
+        let own = self.container.networks.iter().filter(|it| it.endpoint_key.is_some());
+        let mut copies = self.index.copies.iter().filter_map(|id| self.index.containers.get(id));
+        copies.any(|copy| {
+            let is_shared =
+                |on: &&Attachment| copy.networks.iter().any(|it| it.network_id == on.network_id);
+            own.clone().filter(is_shared).any(|on| {
+                let short = name.strip_suffix(&on.network_name).and_then(|it| it.strip_suffix('.'));
+                copy.withheld_names.contains(short.unwrap_or(name))
+            })
+        })
+    }
+
     /// Finds a container that has this lower-case name, and shares only Docker-managed networks with this container.
     /// Returns the names of that container and of the network.
     pub fn find_on_docker_networks(&self, name: &str) -> Option<(String, String)> {

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::engine::Mount;
+use crate::engine::{Mount, Volume};
 
 /// Host paths that hold devices, sockets and settings. Mounting them doesn't count as storing data.
 const SYSTEM_PATHS: [&str; 7] =
@@ -12,6 +12,12 @@ const CONFIGURATION_FILES: [&str; 15] = [
     "cfg", "cnf", "conf", "crt", "env", "ini", "json", "key", "pem", "sh", "sock", "toml", "xml",
     "yaml", "yml",
 ];
+
+/// The types of local volumes whose data is on another machine, or in memory.
+const NOT_ON_DISK: [&str; 8] =
+    ["ceph", "cifs", "fuse.sshfs", "glusterfs", "nfs", "nfs4", "smb3", "tmpfs"];
+/// The length of the hexadecimal name that Docker gives an anonymous volume.
+const ANONYMOUS_NAME_LEN: usize = 64;
 
 /// Whether a container can store data in this mount that other hosts don't see.
 pub(crate) fn holds_data(mount: &Mount) -> bool {
@@ -34,9 +40,30 @@ pub(crate) fn holds_data(mount: &Mount) -> bool {
         }
 }
 
+/// Whether a volume's data stays on this host for the next container of its service.
+pub(crate) fn is_lasting(name: &str, volume: Option<&Volume>) -> bool {
+    let is_anonymous =
+        name.len() == ANONYMOUS_NAME_LEN && name.bytes().all(|it| it.is_ascii_hexdigit());
+    let kind = volume.and_then(|it| it.options.get("type"));
+    !is_anonymous && kind.is_none_or(|it| !NOT_ON_DISK.contains(&it.as_str()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn anonymous_and_network_volumes_do_not_keep_data_for_the_next_container() {
+        for (name, kind, lasts) in [
+            ("shop_data", None, true),
+            ("shop_data", Some("none"), true),
+            ("shop_data", Some("nfs"), false),
+            (&*"a1".repeat(32), None, false),
+        ] {
+            let options = kind.map(|it| ("type".into(), it.into())).into_iter().collect();
+            assert_eq!(is_lasting(name, Some(&Volume { options })), lasts, "{name} {kind:?}");
+        }
+    }
 
     #[test]
     fn volumes_and_data_directories_count_as_host_local_data_but_config_mounts_do_not() {
@@ -52,7 +79,8 @@ mod tests {
         ] {
             let [kind, source, destination, driver] =
                 [kind, source, destination, "local"].map(String::from);
-            let mount = Mount { kind, driver, source, destination, is_writable: true };
+            let mount =
+                Mount { kind, driver, source, destination, is_writable: true, ..Mount::default() };
             assert_eq!(holds_data(&mount), is_data, "{mount:?}");
             assert!(!holds_data(&Mount { is_writable: false, ..mount }));
         }

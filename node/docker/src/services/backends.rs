@@ -65,7 +65,7 @@ pub(crate) async fn join_services(
         };
         match service {
             // A copy needs its service only to keep Docker from answering for its names.
-            Ok(_) if attached.is_copy => {}
+            Ok(_) if attached.copy.is_some() => {}
             Ok(service) => found.extend(service.map(|service| (service, is_new, attached))),
             Err(error) => outcome = Err(error),
         }

@@ -2,7 +2,7 @@
 
 use netnode_api::endpoints::Endpoint;
 
-use crate::{error::Result, labels::names::ServiceSpec, notes::Note};
+use crate::{error::Result, labels::names::ServiceSpec, notes::Note, services::copies::CopyNames};
 
 /// A container's endpoint on one network.
 #[derive(Debug)]
@@ -17,8 +17,8 @@ pub(crate) struct ContainerEndpoint {
     pub(crate) is_local: bool,
     /// On a network of `netdbctl compose`, the value for the service's `CONTAINER_NAMES_LABEL`.
     pub(crate) shared_names: Option<String>,
-    /// Whether another host has the service's names on this network; see `copies`.
-    pub(crate) is_copy: bool,
+    /// The container's names, if another host has the names of its service.
+    pub(crate) copy: Option<CopyNames>,
     pub(crate) notes: Vec<Note>,
 }
 

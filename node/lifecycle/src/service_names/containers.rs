@@ -1,6 +1,9 @@
 //! Decides which rows this host needs for its containers.
 
-use alloc::{collections::BTreeMap, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 
 use netnode_api::compose::{Instance, Projects};
 
@@ -10,7 +13,7 @@ use crate::ids::HostId;
 /// A container of a Compose service that keeps data on this host.
 #[derive(Clone, Debug)]
 pub struct DataContainer {
-    /// The project, service and networks. The other fields are not set.
+    /// The facts about the container. The rank and the facts about other hosts are not set.
     pub instance: Instance,
     /// Whether the container is running or paused.
     pub is_running: bool,
@@ -26,28 +29,40 @@ pub fn record(
     let key = |it: &Instance| (it.project.clone(), it.service.clone());
     let stored = projects.instances.iter().filter(|it| it.is_self);
     let stored: BTreeMap<_, _> = stored.map(|it| (key(&it.record), &it.record)).collect();
-    let mut wanted = BTreeMap::new();
-    for DataContainer { instance, is_running } in containers {
-        let recorded = stored.get(&key(instance)).copied();
-        if *is_running && !instance.networks.is_empty() {
-            let rank = projects.rank(instance, now_us);
-            wanted.insert(key(instance), Instance { rank, ..instance.clone() });
-        } else if let Some(row) =
-            recorded.filter(|row| !is_running || projects.own(&row.project).is_some())
-        {
+    let mut wanted = BTreeMap::<_, Instance>::new();
+    for it in containers.iter().filter(|it| it.is_running && !it.instance.networks.is_empty()) {
+        let mut row = projects.with_project_networks(&it.instance);
+        if let Some(replica) = wanted.remove(&key(&row)) {
+            row.networks.extend(replica.networks);
+            row.is_lasting |= replica.is_lasting;
+            row.names = row.names.zip(replica.names).map(|(own, other)| &own | &other);
+        }
+        row.rank = projects.rank(&row, now_us);
+        wanted.insert(key(&row), row);
+    }
+    let copied = projects.copies().filter(|(_, first)| first.is_self);
+    let copied: BTreeSet<_> = copied.map(|(_, it)| key(&it.record)).collect();
+    for (id, row) in &stored {
+        let mut idle =
+            containers.iter().map(|it| &it.instance).filter(|it| key(it) == *id).peekable();
+        let kept = if idle.peek().is_some() {
             // The row lasts while the container exists, even if a prune has removed the container's network.
-            wanted.entry(key(row)).or_insert_with(|| row.clone());
+            let is_lasting = idle.any(|it| it.is_lasting);
+            uses_network(projects, row).then(|| Instance {
+                is_lasting,
+                is_removed: false,
+                ..(*row).clone()
+            })
+        } else {
+            outlasts_container(projects, row, copied.contains(id))
+                .then(|| Instance { is_removed: true, ..(*row).clone() })
+        };
+        if let Some(kept) = kept {
+            wanted.entry(id.clone()).or_insert(kept);
         }
     }
-    // `docker compose down` and `up` must not switch the clients to a forgotten copy. A copy that appears only after
-    // the container's removal is a move, and gets the names.
-    let copied = projects.copies().filter(|(_, first)| first.is_self);
-    let copied: BTreeMap<_, _> = copied.map(|(_, it)| (key(&it.record), &it.record)).collect();
-    for row in copied.values().filter(|it| it.has_copy && projects.own(&it.project).is_some()) {
-        wanted.entry(key(row)).or_insert_with(|| (*row).clone());
-    }
     for (key, row) in &mut wanted {
-        row.has_copy = copied.contains_key(key);
+        row.has_copy = copied.contains(key);
         let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);
         row.original = first.map(|it| (it.host_id.clone(), it.record.rank));
     }
@@ -58,6 +73,18 @@ pub fn record(
     writes.extend(changed.map(|(_, row)| Write::Instance(own.clone(), row)));
     writes.extend(adopt_choices(projects, own));
     writes
+}
+
+fn uses_network(projects: &Projects, row: &Instance) -> bool {
+    row.networks.iter().any(|id| projects.takes_part(id))
+}
+
+/// Whether this host keeps a service's names after `docker compose down` or a prune. It does if the data remains here.
+/// Without such data, it keeps them only from a copy that it already knew, and a copy that appears later is a move.
+fn outlasts_container(projects: &Projects, row: &Instance, is_copied: bool) -> bool {
+    let is_first = projects.ranking(row).first().is_some_and(|it| it.is_self);
+    let keeps_data = row.is_lasting && is_first && uses_network(projects, row);
+    projects.own(&row.project).is_some() && (keeps_data || (row.has_copy && is_copied))
 }
 
 /// Copies the latest `promote` or `allow-copies` into this host's rows, so that it outlasts the host where it ran, and
@@ -73,4 +100,73 @@ fn adopt_choices(projects: &Projects, own: &HostId) -> impl Iterator<Item = Writ
         }
         (record != it.record).then(|| Write::Participation(own.clone(), record))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use netnode_api::compose::{OnHost, Participation};
+
+    use super::*;
+
+    fn db(rank: i64, is_lasting: bool) -> Instance {
+        let (project, service, networks) = ("shop".into(), "db".into(), ["n".into()].into());
+        Instance { project, service, networks, rank, is_lasting, ..Instance::default() }
+    }
+
+    fn on<T>(host: &str, record: T) -> OnHost<T> {
+        let (host_id, is_self) = (host.into(), host == "a");
+        OnHost { host_id, host: host.into(), is_self, is_expired: false, record }
+    }
+
+    /// The view of host `a`.
+    fn projects(takes_part: bool, instances: Vec<OnHost<Instance>>) -> Projects {
+        let networks = ["n".into()].into();
+        let own = Participation { project: "shop".into(), networks, ..Participation::default() };
+        let participants = takes_part.then(|| on("a", own)).into_iter().collect();
+        Projects { participants, instances, ..Projects::default() }
+    }
+
+    #[test]
+    fn only_the_first_host_of_lasting_data_keeps_its_row_without_a_container() {
+        for (case, is_lasting, takes_part, other_rank, stays) in [
+            ("named volume", true, true, None, true),
+            ("a copy appears later", true, true, Some(9), true),
+            ("anonymous volume", false, true, None, false),
+            ("undo", true, false, None, false),
+            ("another host was promoted", true, true, Some(-9), false),
+        ] {
+            let other = other_rank.map(|rank| on("b", db(rank, true)));
+            let rows = [on("a", db(5, is_lasting))].into_iter().chain(other).collect();
+            match &record(&projects(takes_part, rows), &"a".into(), &[], 7)[..] {
+                [Write::Instance(_, row)] => {
+                    assert!(stays && row.is_removed && row.rank == 5, "{case}");
+                }
+                [Write::EraseInstance(..)] => assert!(!stays, "{case}"),
+                other => panic!("{case}: {other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_stopped_container_completes_the_row_of_an_older_release_and_keeps_it_until_undo() {
+        let stopped = [DataContainer { instance: db(0, true), is_running: false }];
+        let writes = |takes_part| {
+            record(&projects(takes_part, [on("a", db(5, false))].into()), &"a".into(), &stopped, 7)
+        };
+        assert_eq!(writes(true), [Write::Instance("a".into(), db(5, true))]);
+        assert_eq!(writes(false), [Write::EraseInstance("a".into(), db(5, false))]);
+    }
+
+    #[test]
+    fn the_row_lists_the_names_of_all_replicas() {
+        let replicas = ["db-1", "db-2"].map(|name| DataContainer {
+            instance: Instance { names: Some([name.into()].into()), ..db(0, true) },
+            is_running: true,
+        });
+        let names = Some(["db-1", "db-2"].map(Into::into).into());
+        assert_eq!(
+            record(&projects(true, Vec::new()), &"a".into(), &replicas, 7),
+            [Write::Instance("a".into(), Instance { names, ..db(7, true) })]
+        );
+    }
 }

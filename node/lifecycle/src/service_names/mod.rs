@@ -1,4 +1,4 @@
-//! Decides which host has the names of a service with writable volumes, on the networks of `netdbctl compose`.
+//! Decides which host has the names of a service with writable volumes, in a project of `netdbctl compose`.
 //!
 //! Each host records its [`Instance`] of the service with a rank, and the lowest rank has the names. A container on
 //! another host is a *copy*: it runs, but registers no shared name and is no backend. [`Projects`] interprets the rows,

@@ -13,7 +13,7 @@ use netnode_plan::{
 
 use super::{
     cluster::{Cluster, Container},
-    firewall,
+    copies, firewall,
     remote::RemoteCheck,
 };
 use crate::{
@@ -43,14 +43,14 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
     let name = listed_as(service.name.as_str(), &service.labels);
     let fail = |detail| Reason::NoReadyBackend.fail("backends", detail);
     let mut hosts = cluster.usages.nodes(name, &service.network.to_string());
-    for (copy, _) in projects::read(&cluster.context.db).await.unwrap_or_default().copies() {
-        if name == format!("{}_{}", copy.record.project, copy.record.service) {
-            hosts.retain(|it| *it != copy.host_id);
-        }
+    let projects = projects::read(&cluster.context.db).await.unwrap_or_default();
+    for (copy, _) in projects.copies().filter(|(it, _)| copies::is_instance_of(name, it)) {
+        hosts.retain(|it| *it != copy.host_id);
     }
+    let holder = copies::explain_holder(&projects, "backends", name);
     let hosts: Vec<NodeId> =
         hosts.iter().filter_map(|it| it.parse().ok()).take(MAX_QUERIED_HOSTS).collect();
-    if hosts.is_empty() {
+    if hosts.is_empty() && holder.is_none() {
         let advice = cluster.absent_host_advice();
         let advice = advice.as_deref().unwrap_or("Check its containers where they last ran.");
         return vec![fail(format!("service {name} has no backends")).with_advice(advice)];
@@ -66,7 +66,7 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
         fail(format!("{subject} is on {}, but its state is unknown", cluster.host(node)))
             .with_advice("Run `systemctl status docker` and `docker ps --all` on that host.")
     };
-    join_all(hosts.into_iter().map(explain)).await
+    join_all(hosts.into_iter().map(explain)).await.into_iter().chain(holder).collect()
 }
 
 async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &str) -> Step {

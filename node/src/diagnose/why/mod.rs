@@ -12,6 +12,7 @@
 //! | `source` | finding the source container |
 //! | `ambiguity` | warning about names that match unrelated containers |
 //! | `missing` | explaining why a name or address was not found |
+//! | `copies` | explaining which host has the names of a service with data |
 //! | `name` | resolving a name as the container would |
 //! | `backends` | checking the containers behind a destination |
 //! | `policy` | checking network policies |
@@ -27,6 +28,7 @@ mod ambiguity;
 mod backends;
 mod cluster;
 mod container;
+mod copies;
 mod destination;
 mod ends;
 mod external;

@@ -103,6 +103,8 @@ pub(super) struct Lab<'a> {
     pub(super) hosts: Vec<Machine>,
     pub(super) history: History,
     pub(super) is_mixed: bool,
+    /// Whether the service's volume is named rather than anonymous.
+    pub(super) has_named_volume: bool,
     pub(super) scope: Name,
     backup: Option<(usize, Files)>,
     /// The number of writes and state changes so far.
@@ -121,6 +123,7 @@ impl<'a> Lab<'a> {
             hosts,
             history,
             is_mixed,
+            has_named_volume: true,
             scope,
             backup: None,
             changes: 0,

@@ -32,6 +32,8 @@ enum Names {
     Promoted(usize),
     /// The first host has the names, and the second knows that it has a copy.
     Copied(usize, usize),
+    /// The host has the names, and keeps the service's data in a named volume.
+    WithData(usize),
 }
 
 /// The effects of the users' commands. A missing entry means that nothing is promised, as after an interrupted command.
@@ -59,23 +61,23 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn begin(&mut self, Step { host, project, action }: Step) {
+    /// `keeps_names` tells whether the step's host keeps the service's names without a container.
+    pub(super) fn begin(&mut self, Step { host, project, action }: Step, keeps_names: bool) {
         self.may_have_moved |=
             matches!(action, Action::Undo | Action::Promote | Action::AllowCopies);
-        match action {
-            Action::Undo => self.names = None,
-            // A host that runs nothing has no claim to the names, unless it knows of a copy.
-            Action::Down | Action::Prune | Action::Up | Action::Stop => {
-                let is_gone = |it: &mut Names| match *it {
-                    Names::Promoted(of) | Names::Copied(_, of) => {
-                        of == host && action == Action::Down
-                    }
-                    Names::Everywhere => false,
-                };
-                self.names.take_if(|it| project == Project::Shop && is_gone(it));
+        self.names = match (action, self.names) {
+            (Action::Undo, Some(Names::WithData(first))) if first != host => self.names,
+            (Action::Undo, _) => None,
+            (Action::Down, Some(Names::Promoted(of))) if project == Project::Shop && of == host => {
+                self.names.filter(|_| keeps_names)
             }
-            _ => {}
-        }
+            (Action::Down, Some(Names::Copied(_, of)))
+                if project == Project::Shop && of == host =>
+            {
+                None
+            }
+            _ => self.names,
+        };
     }
 
     /// `result` tells whether the step succeeded, unless it was interrupted. `namesakes` is the number of networks with
@@ -307,13 +309,26 @@ impl Lab<'_> {
             Some(Names::Copied(first, copy)) => {
                 (NAMES_STAY, holders.contains(&first) && !holders.contains(&copy))
             }
+            Some(Names::WithData(host)) => (NAMES_STAY, holders.contains(&host)),
         };
         self.ensure(law, holds, || {
             format!("expected {:?}, but {holders:?} have the names", self.history.names)
         })?;
-        self.history.names =
-            copied(projects, |_| true).or(allows_copies.then_some(Names::Everywhere));
+        let with_data = match holders {
+            [host] if self.keeps_names(*host) && takes_part(projects, &projects.instances[0]) => {
+                Some(Names::WithData(*host))
+            }
+            _ => None,
+        };
+        self.history.names = copied(projects, |_| true)
+            .or(allows_copies.then_some(Names::Everywhere))
+            .or(with_data.filter(|_| projects.instances.len() == 1));
         Ok(())
+    }
+
+    /// Whether a host that has the names keeps them after `down`. Release 0.4.0 doesn't, and a host may return to it.
+    pub(super) fn keeps_names(&self, host: usize) -> bool {
+        self.has_named_volume && !(self.is_mixed && host == 0)
     }
 
     pub(super) fn check_nothing_remains(&mut self) -> Outcome {
@@ -343,12 +358,14 @@ impl History {
 
 /// Finds a copy and its original, on a network that both their hosts still use for the project.
 fn copied(projects: &Projects, selects: impl Fn(&OnHost<Instance>) -> bool) -> Option<Names> {
-    let takes_part = |of: &OnHost<Instance>| {
-        let mut users = of.record.networks.iter().flat_map(|id| projects.users_of(id));
-        users.any(|it| it.host_id == of.host_id)
-    };
-    let (copy, first) = projects
-        .copies()
-        .find(|(copy, first)| selects(copy) && takes_part(copy) && takes_part(first))?;
+    let (copy, first) = projects.copies().find(|(copy, first)| {
+        selects(copy) && takes_part(projects, copy) && takes_part(projects, first)
+    })?;
     Some(Names::Copied(first.host_id.parse().ok()?, copy.host_id.parse().ok()?))
+}
+
+/// Whether an instance's host still uses its network for the project.
+fn takes_part(projects: &Projects, of: &OnHost<Instance>) -> bool {
+    let mut users = of.record.networks.iter().flat_map(|id| projects.users_of(id));
+    users.any(|it| it.host_id == of.host_id)
 }

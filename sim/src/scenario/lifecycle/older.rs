@@ -97,7 +97,11 @@ pub(super) fn restore(replica: &Replica) -> Vec<Write> {
     writes
 }
 
+/// Hides what that release doesn't read: the times of commands, and whether data outlasts its container.
 pub(super) fn read_without_times(projects: &mut Projects) {
+    for it in &mut projects.instances {
+        it.record.is_lasting = false;
+    }
     for it in &mut projects.participants {
         let entries = it.record.allowed_copies.iter();
         it.record.allowed_copies = entries.map(|it| it.replace('@', &HIDDEN.to_string())).collect();

@@ -242,6 +242,7 @@ impl Lab<'_> {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
+            is_lasting: self.has_named_volume && !machine.is_older,
             ..Instance::default()
         };
         Some(DataContainer { instance, is_running: container.is_running })

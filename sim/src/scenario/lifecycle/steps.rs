@@ -81,7 +81,7 @@ impl Lab<'_> {
         let Step { host, project, action } = step;
         self.world.note(format_args!("step      n{host} {action:?} {project:?}"));
         let (name, replica) = (self.world.name(&project.network())?, self.replica(host));
-        self.history.begin(step);
+        self.history.begin(step, self.keeps_names(host));
         let result = self.operate(host, |lab| match action {
             Action::Up => lab.compose_up(host, project),
             Action::Stop => {

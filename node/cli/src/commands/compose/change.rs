@@ -1,6 +1,6 @@
 //! The subcommands of `netdbctl compose`, which change a project that is already on the cluster's networks.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use netnode_api::{
     client::{Client, ClientError},
@@ -11,14 +11,18 @@ use netnode_api::{
 };
 use netnode_lifecycle::{
     mirroring::Undo,
-    service_names::{self, Command, Write},
+    service_names::{self, Command, Refusal, Write},
 };
+use tokio::time::{Instant, sleep};
 
-use super::docker;
+use super::{POLL_INTERVAL, docker};
 use crate::{
     args::compose::{Compose, ComposeCommand},
     failure::Failure,
 };
+
+/// How long `promote` waits for the record of a container that has just started.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns a description of the result.
 pub(super) async fn run(
@@ -38,10 +42,7 @@ pub(super) async fn run(
         }
         ComposeCommand::Undo => return undo(client, options, &project, projects).await,
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
-    let writes = service_names::command(projects, command, (&project, service), now_us)
-        .map_err(|refusal| Failure::NotFound(refusal.to_string()))?;
+    let writes = decide(client, command, (&project, service)).await?;
     for write in writes.into_iter().filter(|_| !options.dry_run) {
         match write {
             Write::Participation(host, row) => client.replace(&host, &row).await?,
@@ -50,6 +51,23 @@ pub(super) async fn run(
         }
     }
     Ok(format!("The names of service {service} lead to {hosts}. Open connections are not moved."))
+}
+
+/// Returns the writes of a command. The Docker plugin records a container shortly after `docker compose up` has returned.
+async fn decide(
+    client: &Client,
+    command: Command,
+    of: (&str, &str),
+) -> Result<Vec<Write>, Failure> {
+    let deadline = Instant::now() + RECORD_TIMEOUT;
+    loop {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
+        match service_names::command(&client.projects().await?, command, of, now_us) {
+            Err(Refusal::NoContainer(_)) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            decided => return decided.map_err(|refusal| Failure::NotFound(refusal.to_string())),
+        }
+    }
 }
 
 async fn undo(

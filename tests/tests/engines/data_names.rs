@@ -1,0 +1,80 @@
+//! Tests that the names of a service stay with its data.
+
+use anyhow::ensure;
+use netdb_tests::{engines::Machine, node::Node, wait::until};
+
+use crate::{
+    guides::{save, wait_output},
+    vendor_networks::{resolve, run, start, wait_names, wait_remedies},
+};
+
+/// `db` has a host name for each host, and `cache` has an anonymous volume.
+const FILE: &str = r#"services:
+  db:
+    image: bb
+    stop_signal: KILL
+    container_name: database
+    hostname: db-${ON:-}
+    volumes: ["data:/data"]
+    networks: [default, front]
+  cache: { image: bb, stop_signal: KILL, volumes: [/data], networks: [default, front] }
+networks: { front: { external: true } }
+volumes: { data: {} }
+"#;
+
+#[tokio::test]
+async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_host_is_promoted() {
+    let test =
+        "after_down_a_database_keeps_its_names_on_all_networks_until_another_host_is_promoted";
+    let Some(engines) = start(test).await else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else {
+        panic!("two hosts")
+    };
+    save([a, b], "shop/compose.yml", FILE);
+    run(a, "netdbctl network create front").await;
+    for host in [a, b] {
+        wait_output(host, ".", "docker network inspect -f '{{.Name}}' front", "front").await;
+        run(host, "netdbctl compose").await;
+    }
+    b.container("client", &["--network=front"], &[]).await.unwrap();
+    run(a, "ON=a docker compose up -d").await;
+    wait_rows(&nodes[1], &["cache", "db"]).await;
+    run(a, "docker compose down").await;
+    wait_rows(&nodes[1], &["db removed"]).await;
+    let promote = "netdbctl compose promote db";
+    assert!(run(b, "netdbctl compose").await.contains(promote));
+
+    run(b, "ON=b docker compose up -d").await;
+    let copy = address(b, "database").await;
+    wait_names(b, &["db-b"], &[&copy]).await;
+    wait_names(b, &["shop-cache-1"], &[&address(b, "shop-cache-1").await]).await;
+    assert_eq!(resolve(b, &["database", "database.front", "tasks.db"]).await, ["", "", ""]);
+    assert!(wait_remedies(b).await[0].contains("allow-copies"), "the host names differ");
+    for name in ["db", "database"] {
+        let why = run(b, &format!("! netdbctl why client {name}:80 2>&1")).await;
+        assert!(why.contains("promote db") && !why.contains("has just started"), "{why}");
+    }
+
+    run(a, "ON=a docker compose up -d db").await;
+    wait_names(b, &["database", "tasks.db", "db-a"], &[&address(a, "database").await]).await;
+    run(b, promote).await;
+    wait_names(b, &["database", "tasks.db", "db-b"], &[&copy]).await;
+}
+
+/// Waits until a node knows exactly these instances of services.
+async fn wait_rows(node: &Node, expected: &[&str]) {
+    until(&format!("the instances are {expected:?}"), async || {
+        let rows = node.client().projects().await?.instances.into_iter().map(|it| it.record);
+        let found: Vec<_> =
+            rows.map(|it| it.service + if it.is_removed { " removed" } else { "" }).collect();
+        ensure!(found == expected, "{found:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
+}
+
+async fn address(host: &Machine, container: &str) -> String {
+    let format = "{{.NetworkSettings.Networks.front.IPAddress}}";
+    host.docker(&["inspect", "-f", format, container]).await.unwrap()
+}
