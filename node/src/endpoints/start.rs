@@ -59,7 +59,7 @@ impl Endpoints {
         let (locals, quarantined) =
             store.load().map(|(all, quarantined)| (Arc::new(all), quarantined))?;
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;
-        let history = store.history.subscribe();
+        let (history, releases) = (store.history.subscribe(), store.releases.subscribe());
         let stored = StoredEndpoints::new(store, &locals, quarantined.clone(), scopes);
         let planning =
             planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
@@ -71,7 +71,7 @@ impl Endpoints {
             services: services.clone(),
             planning: planning.clone(),
         };
-        let addresses = Addresses::new(&env, history);
+        let addresses = Addresses::new(&env, history, releases);
         let sandboxes = SandboxHandles::new(held.clone(), &planning);
         let endpoints = Self {
             db: db.clone(),

@@ -208,6 +208,14 @@ impl Ipam {
         self.send(move |task| task.allocator.keep(task.now(), id, numbers)).await
     }
 
+    /// Restores the releases from before a restart, the oldest first, so that unused addresses are allocated first.
+    pub(crate) async fn restore_released(
+        &self,
+        numbers: Vec<(SpaceId, u128)>,
+    ) -> Result<(), Stopped> {
+        self.send(move |task| task.allocator.restore_released(task.now(), numbers)).await
+    }
+
     /// Keeps an explicitly requested number, such as a static address, reserved for this node even after it is
     /// released.
     pub(crate) async fn keep_fixed(&self, id: SpaceId, number: u128) -> Result<(), Stopped> {

@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
+    compose::PROJECT_LABEL,
     endpoints::{AttachEndpoint, EndpointState},
     ipam::Reclaim,
+    networks::CreateNetwork,
 };
 
 use crate::{
@@ -42,6 +44,37 @@ fn short_lived_containers_reuse_the_addresses_of_a_small_subnet() {
     let given: Vec<String> = (0..7).map(job).collect();
     assert_eq!(given[..5].iter().collect::<BTreeSet<_>>().len(), 5, "{given:?}");
     assert_eq!(given[5..], given[..2]);
+}
+
+#[test]
+fn a_docker_address_is_reused_only_after_a_single_release_and_never_after_a_restart() {
+    let test = "a_docker_address_is_reused_only_after_a_single_release_and_never_after_a_restart";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let mut daemon = cluster(&lab, 1).remove(0);
+    let labels = [(PROJECT_LABEL.into(), "shop".into())].into();
+    let network = CreateNetwork { name: "shop".into(), labels, ..CreateNetwork::default() };
+    daemon.ask(daemon.client.create_network(&network)).unwrap();
+    let start = |daemon: &Daemon, name: &str| {
+        let (network, name, netns) = ("shop".into(), name.into(), "host".into());
+        let wanted = AttachEndpoint { network, name, netns, hand_over: true, ..Default::default() };
+        addresses(&daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap())[0]
+    };
+    let stop = |daemon: &Daemon, name: &str| {
+        daemon.ask(daemon.client.detach_endpoint("shop", name)).unwrap();
+    };
+    let mut used = vec![start(&daemon, "a"), start(&daemon, "b")];
+    stop(&daemon, "b");
+    assert_eq!(start(&daemon, "c"), used[1]);
+    stop(&daemon, "a");
+    stop(&daemon, "c");
+    used.push(start(&daemon, "d"));
+    stop(&daemon, "d");
+    daemon.kill();
+    // The host stays off for longer than the quarantine.
+    daemon.set("NETNODE_ADDRESS_REST", "0s");
+    daemon.start();
+    used.push(start(&daemon, "e"));
+    assert_eq!(used.iter().collect::<BTreeSet<_>>().len(), 4, "{used:?}");
 }
 
 #[test]

@@ -6,9 +6,11 @@
 //! | `spaces` | the mapping of addresses, subnets and VNIs to numbers |
 //! | `usage` | usage statistics and warnings |
 //! | `used` | the numbers that the rows of a table use |
+//! | `releases` | the addresses that a host has released, which outlast its restarts |
 //! | `allocator` | all rings of a node, as one state machine |
 
 pub mod allocator;
+pub mod releases;
 pub mod ring;
 pub mod spaces;
 pub mod usage;

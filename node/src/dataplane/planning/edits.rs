@@ -7,16 +7,18 @@ use ipnet::IpNet;
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{EgressLink, Local, Locals, Taken, settle, withdraw_ipv6_exit},
+    numbers::releases::Release,
     records::{EndpointId, NetworkId},
+    tables::catalog::Scope,
 };
 use tokio::sync::oneshot;
 
 use super::{
-    history::reuses_addresses,
     store::{QuarantinedAddress, Store},
     task::Planning,
 };
 use crate::{
+    cluster::clock::local_time_s,
     networks::scopes::{Lease, Scopes},
     runtime::{fallbacks::Fallback, state_file::StateFileError},
 };
@@ -145,11 +147,7 @@ impl Planning {
             }
         }
         for Removed { local, .. } in removed.iter().flat_map(|(_, entry)| entry) {
-            let is_reused = self.planner.catalog().get(local.network).is_some_and(reuses_addresses);
-            // Otherwise the dynamic addresses of Docker's endpoints would never be looked up.
-            if is_reused || !local.handed_over || !local.fixed.is_empty() {
-                self.stored.store.history.send_modify(|history| history.add(local));
-            }
+            self.remember(local, !is_forced);
         }
         let of_removed = removed.iter().flat_map(|(_, entry)| entry).flat_map(|entry| &entry.freed);
         let freed: Freed =
@@ -167,6 +165,20 @@ impl Planning {
         }
         for (reply, entry) in removed {
             drop(reply.send(saved.clone().map(|()| entry)));
+        }
+    }
+
+    /// Records the addresses of a removed endpoint. `may_restart` is false if its sandbox had disappeared.
+    fn remember(&self, local: &Local, may_restart: bool) {
+        let (store, network) = (&self.stored.store, local.network);
+        // The history is searched by name, and Docker reveals the name only after it has requested the addresses.
+        if !local.handed_over || !local.fixed.is_empty() {
+            store.history.send_modify(|history| history.add(local));
+        }
+        if self.planner.catalog().get(network).is_some_and(|it| it.scope == Scope::Cluster) {
+            let addresses = local.addresses.iter().map(IpNet::addr).collect();
+            let release = Release { network, addresses, at_s: local_time_s(), may_restart };
+            store.releases.send_modify(|releases| releases.add(release));
         }
     }
 

@@ -4,12 +4,7 @@ use std::{collections::VecDeque, net::IpAddr};
 
 use ipnet::IpNet;
 use netdb::Name;
-use netnode_api::compose::PROJECT_LABEL;
-use netnode_plan::{
-    host::planner::{Local, Locals},
-    records::NetworkId,
-    tables::catalog::Listed,
-};
+use netnode_plan::{host::planner::Local, records::NetworkId};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of entries. The history is saved on every attach, so it must stay small.
@@ -27,13 +22,6 @@ struct Entry {
     /// The addresses that the user requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     fixed: Vec<IpAddr>,
-}
-
-/// Whether Docker's containers get the addresses that were released last, as they would on a bridge. Docker requests an
-/// address before it identifies the container, so a restarted container has no other way to keep its address. That
-/// matters where names lead to containers, because proxies such as nginx resolve a name only once.
-pub(crate) fn reuses_addresses(network: &Listed) -> bool {
-    network.record.options.labels.contains_key(PROJECT_LABEL)
 }
 
 impl History {
@@ -60,15 +48,6 @@ impl History {
     /// Returns the addresses last used by an endpoint with this name.
     pub(crate) fn addresses_of(&self, network: NetworkId, name: &Name) -> Vec<IpAddr> {
         let found = self.0.iter().find(|old| old.network == network && old.name == *name);
-        found.map(|old| old.addresses.clone()).unwrap_or_default()
-    }
-
-    /// Returns the dynamic addresses that were released last, and that no endpoint has taken since.
-    pub(crate) fn last_released(&self, network: NetworkId, locals: &Locals) -> Vec<IpAddr> {
-        let is_used = |at: &IpAddr| locals.values().any(|it| it.has_address(*at));
-        let mut dynamic =
-            self.0.iter().filter(|old| old.network == network && old.fixed.is_empty());
-        let found = dynamic.rfind(|old| !old.addresses.iter().any(is_used));
         found.map(|old| old.addresses.clone()).unwrap_or_default()
     }
 

@@ -11,6 +11,7 @@ use netnode_plan::{
         links::{BRIDGE_PREFIX, ROUTED_PREFIX},
         planner::{Local, Locals},
     },
+    numbers::releases::Releases,
     records::{EndpointId, NetworkId},
 };
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ use crate::{
 };
 
 /// An upper bound on the file's JSON overhead in bytes, such as field names and punctuation.
-const FIELD_NAMES_LEN: usize = 64;
+const FIELD_NAMES_LEN: usize = 80;
 
 /// A released address that must not be reallocated yet, even after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +58,8 @@ struct Content {
     resting: Vec<QuarantinedAddress>,
     #[serde(default)]
     history: History,
+    #[serde(default)]
+    releases: Releases,
 }
 
 /// Fails if the endpoints file would keep the daemon from starting.
@@ -113,7 +116,9 @@ pub(crate) struct Store {
     json_cache: CowMap<EndpointId, String>,
     saved_quarantine: Serialised<Vec<QuarantinedAddress>>,
     saved_history: Serialised<History>,
+    saved_releases: Serialised<Releases>,
     pub(crate) history: watch::Sender<History>,
+    pub(crate) releases: watch::Sender<Releases>,
 }
 
 impl Store {
@@ -125,13 +130,16 @@ impl Store {
             json_cache: CowMap::new(),
             saved_quarantine: Serialised::default(),
             saved_history: Serialised::default(),
+            saved_releases: Serialised::default(),
             history: watch::Sender::default(),
+            releases: watch::Sender::default(),
         }
     }
 
     /// Loads the endpoints and the addresses that are still quarantined.
     pub(crate) fn load(&self) -> Result<(Locals, Vec<QuarantinedAddress>), StateFileError> {
-        let Content { mut endpoints, mut resting, history } = self.file.load()?;
+        let Content { mut endpoints, mut resting, history, releases } = self.file.load()?;
+        self.releases.send_replace(releases);
         self.history.send_replace(history);
         let ahead_s = self.file.clock_rollback().as_secs();
         for end_s in endpoints.iter_mut().filter_map(|(_, local)| local.drained_s.as_mut()) {
@@ -164,8 +172,9 @@ impl Store {
             }
             let resting = self.saved_quarantine.json(resting)?;
             let history = self.saved_history.json(&*self.history.borrow())?;
+            let releases = self.saved_releases.json(&*self.releases.borrow())?;
             let length: usize = json_cache.values().map(|text| text.len() + 1).sum();
-            json.reserve(length + resting.len() + history.len() + FIELD_NAMES_LEN);
+            json.reserve(length + resting.len() + history.len() + releases.len() + FIELD_NAMES_LEN);
             json.push_str(r#""endpoints":["#);
             for (nth, text) in json_cache.values().enumerate() {
                 json.push_str(if nth == 0 { "" } else { "," });
@@ -175,6 +184,8 @@ impl Store {
             json.push_str(resting);
             json.push_str(r#","history":"#);
             json.push_str(history);
+            json.push_str(r#","releases":"#);
+            json.push_str(releases);
             Ok(())
         })?;
         (self.saved, self.json_cache) = (endpoints.clone(), json_cache);

@@ -15,10 +15,12 @@ use std::{
 
 use ipnet::IpNet;
 use netdb::Stopped;
+use netnode_api::compose::PROJECT_LABEL;
 use netnode_kernel::holders;
 use netnode_plan::{
     host::planner::{Local, Locals},
     numbers::{
+        releases::Releases,
         ring::{self, Refusal},
         spaces::SpaceId,
     },
@@ -32,12 +34,8 @@ use conflicts::Reports;
 
 use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
-    cluster::members,
-    dataplane::planning::{
-        Command, Edit,
-        history::{History, reuses_addresses},
-        store::QuarantinedAddress,
-    },
+    cluster::{clock::local_time_s, members},
+    dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
     ipam::AllocateError,
     networks::SpaceName,
     runtime::tasks,
@@ -51,12 +49,17 @@ const MAX_PROBE_ATTEMPTS: usize = 8;
 pub(crate) struct Addresses {
     env: Env,
     history: watch::Receiver<History>,
+    releases: watch::Receiver<Releases>,
     reports: Reports,
 }
 
 impl Addresses {
-    pub(super) fn new(env: &Env, history: watch::Receiver<History>) -> Arc<Self> {
-        Arc::new(Self { env: env.clone(), history, reports: Reports::default() })
+    pub(super) fn new(
+        env: &Env,
+        history: watch::Receiver<History>,
+        releases: watch::Receiver<Releases>,
+    ) -> Arc<Self> {
+        Arc::new(Self { env: env.clone(), history, releases, reports: Reports::default() })
     }
 
     /// Registers the addresses from before the restart with the allocator.
@@ -65,6 +68,9 @@ impl Addresses {
         locals: &Locals,
         quarantined: &[QuarantinedAddress],
     ) -> Result<(), Stopped> {
+        let released: Vec<_> = self.releases.borrow().addresses().collect();
+        let released = released.into_iter().flat_map(|(on, at)| self.numbers([(on, at.into())]));
+        self.env.networks.ipam().restore_released(released.collect()).await?;
         let in_use = locals.values().flat_map(Local::all_addresses);
         // Addresses that were released just before the restart must stay quarantined.
         let quarantined: Vec<_> =
@@ -100,6 +106,17 @@ impl Addresses {
         self.history.borrow().addresses_of(network, &request.name)
     }
 
+    /// The addresses for a container that Docker has not identified, if it is probably restarting.
+    fn reusable(&self, network: NetworkId) -> Vec<IpAddr> {
+        let locals = self.env.planning.locals();
+        let fixed: BTreeSet<_> = self.history.borrow().fixed().collect();
+        let is_taken = |at| {
+            fixed.contains(&(network, at))
+                || locals.values().any(|it| it.network == network && it.has_address(at))
+        };
+        self.releases.borrow().reusable(network, local_time_s(), is_taken).to_vec()
+    }
+
     async fn probe_candidates(
         &self,
         network: NetworkId,
@@ -108,13 +125,14 @@ impl Addresses {
         allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
-        let previous =
-            if request.hand_over && request.addresses.is_empty() && reuses_addresses(listed) {
-                let locals = self.env.planning.locals();
-                self.history.borrow().last_released(network, &locals)
-            } else {
-                self.previous(network, request)
-            };
+        // On the networks of `netdbctl compose`, names lead to containers, and proxies such as nginx resolve a name
+        // only once. A container that restarts should therefore keep its address.
+        let has_project = listed.record.options.labels.contains_key(PROJECT_LABEL);
+        let previous = if request.hand_over && request.addresses.is_empty() && has_project {
+            self.reusable(network)
+        } else {
+            self.previous(network, request)
+        };
         let mut tries = 0;
         loop {
             tries += 1;

@@ -100,6 +100,17 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
+    /// Restores releases that predate a restart, the oldest first, so that unused addresses are allocated before them.
+    pub fn restore_released(
+        &mut self,
+        now: Time,
+        numbers: impl IntoIterator<Item = (SpaceId, u128)>,
+    ) {
+        for (id, number) in numbers {
+            self.with_space(now, id, |open| open.ring.restore_released(number));
+        }
+    }
+
     /// Pins a number that a user requested explicitly, such as a static IP address. It stays in this node's ranges even
     /// after its release, so that the same user can get it again.
     pub fn keep_fixed(&mut self, now: Time, id: SpaceId, number: u128) {

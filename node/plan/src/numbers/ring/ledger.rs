@@ -300,7 +300,7 @@ impl Ledger {
     }
 
     /// Queues a released address for least-recently-used reuse, if it is in one of this node's ranges.
-    fn record_release(&mut self, n: u128) {
+    pub(super) fn record_release(&mut self, n: u128) {
         if self.space.recycles() && self.holder_of(n) == Some(self.me) {
             self.numbers.record_release(n);
         }

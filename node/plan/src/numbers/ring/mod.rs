@@ -178,6 +178,15 @@ impl Ring {
         }
     }
 
+    /// Records that this node released an address before it restarted, so that unused addresses are allocated first.
+    /// Supply the oldest release first.
+    pub fn restore_released(&mut self, number: u128) {
+        if self.holder_of(number) == Some(self.ledger.me()) {
+            self.ledger.record_release(number);
+            self.order.advance_past(number);
+        }
+    }
+
     /// Pins a number that a user of this node requested explicitly, such as a static IP address, so that it stays on
     /// this node after its release.
     pub fn keep_fixed(&mut self, now: Time, n: u128) {

@@ -35,6 +35,14 @@ fn least_recently_released_address_is_allocated_first() {
 }
 
 #[test]
+fn addresses_released_before_a_restart_are_allocated_last() {
+    let mut net = addresses(1, 5);
+    net.with(0, |ring, _| [2, 0, 1].map(|number| ring.restore_released(number)));
+    let given: Vec<u128> = (0..5).map(|_| net.take(0, Requested::Any).unwrap()).collect();
+    assert_eq!(given, [3, 4, 2, 0, 1]);
+}
+
+#[test]
 fn quarantined_addresses_are_reused_only_when_no_host_has_free_addresses() {
     let mut net = addresses(2, 8);
     let mut given: Vec<u128> = (0..8).map(|_| take_and_release(&mut net, 1)).collect();
