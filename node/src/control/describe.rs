@@ -62,6 +62,7 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (shutdowns::TABLE, &[json_value]),
     (duplicates::TABLE, &[host_key, |row| text("address", row)]),
     (endpoints::MOVES, &[host_key, move_count]),
+    (endpoints::RELEASED_ADDRESSES, &[released_address]),
     (devices::DEVICES, &[json_value]),
     (devices::REMOVALS, &[|row| object(devices::decode_removal(row.key)?)]),
     (learning::SESSIONS, &[json_value]),
@@ -167,6 +168,11 @@ fn host_key(row: &Input<'_>) -> Option<Value> {
 fn service_key(row: &Input<'_>) -> Option<Value> {
     let id = ServiceId(row.key.try_into().ok()?);
     Some(json!({ "service": (id != records::ANNOUNCES).then_some(id) }))
+}
+
+fn released_address(row: &Input<'_>) -> Option<Value> {
+    let (network, address) = endpoints::decode_released(row.key)?;
+    Some(json!({ "network": network, "address": address }))
 }
 
 fn rule_key(row: &Input<'_>) -> Option<Value> {

@@ -17,6 +17,7 @@
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
 //! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
 //! `host_access` attaches the host to the overlays in that setting. `clashes` repairs duplicate allocations after a partition.
+//! `resets` ends the connections to released addresses.
 
 mod access;
 mod addresses;
@@ -40,6 +41,7 @@ mod host_access;
 mod mesh;
 mod moves;
 pub(crate) mod policy_labels;
+mod resets;
 mod resolv_conf;
 mod routers;
 mod rows;
@@ -81,6 +83,7 @@ use forwarding::ForwardingTester;
 use gate::ChangeGate;
 use gateway::Gateway;
 pub(crate) use moves::{GoneError, MOVES};
+pub(crate) use resets::{RELEASED_ADDRESSES, decode_released};
 use rows::RowPublisher;
 use sandboxes::SandboxHandles;
 

@@ -143,6 +143,8 @@ impl Endpoints {
         tasks::stateless("the endpoint mover", self, Self::follow_moves);
         tasks::stateless("the reader of missed moves", self, Self::follow_recorded_moves);
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
+        tasks::stateless("the announcer of released addresses", self, Self::announce_releases);
+        tasks::stateless("the search for stale connections", self, Self::find_stale_connections);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);
         tasks::stateless("the drain timer", self, backends::end_drains);

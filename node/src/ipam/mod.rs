@@ -21,7 +21,7 @@ mod space_name;
 mod task;
 mod transfer;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use netdb::{ClusterId, NetDb, NodeId, Stopped};
 pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
@@ -201,6 +201,18 @@ impl Ipam {
     ) -> Result<bool, Stopped> {
         self.ask(move |task| task.allocator.ring(id).is_some_and(|ring| ring.awaits_holder(wanted)))
             .await
+    }
+
+    /// Returns the values of the numbers that are unused and in this node's ranges.
+    pub(crate) async fn select_vacant<T: Ord + Send + 'static>(
+        &self,
+        numbers: Vec<((SpaceId, u128), T)>,
+    ) -> Result<BTreeSet<T>, Stopped> {
+        self.ask(move |task| {
+            let is_vacant = |(id, n)| task.allocator.ring(id).is_some_and(|it| it.is_vacant(n));
+            numbers.into_iter().filter(|it| is_vacant(it.0)).map(|it| it.1).collect()
+        })
+        .await
     }
 
     /// Marks numbers as in use on this node, after a restart or when an endpoint has moved here.

@@ -79,6 +79,7 @@ mod refusals;
 mod rejections;
 mod removed;
 mod repairs;
+mod resets;
 mod resolved;
 mod resolver_files;
 mod resolvers;

@@ -53,16 +53,29 @@ pub fn unaccepted_connections(namespace: &Namespace, port: u16) -> BTreeSet<Sock
         let [_, local, remote, CONNECTED | CLOSE_WAIT, .., "0"] = columns[..] else { return None };
         parse_socket_address(local).filter(|it| it.port() == port).and(parse_socket_address(remote))
     };
-    let read = || {
-        let tables =
-            ["", "6"].map(|version| File::open(format!("/proc/thread-self/net/tcp{version}")).ok());
-        let lines = tables
-            .into_iter()
-            .flatten()
-            .flat_map(|it| BufReader::new(it).lines().map_while(Result::ok));
-        lines.take(MAX_SOCKETS).filter_map(client).collect()
+    inside(&namespace.file, || tcp_lines().filter_map(client).collect()).unwrap_or_default()
+}
+
+/// Returns the remote addresses of the TCP connections that can still send, and whose local address `is_own` selects.
+pub fn connected_peers(
+    namespace: &Namespace,
+    is_own: impl Fn(IpAddr) -> bool + Sync,
+) -> BTreeSet<IpAddr> {
+    let peer = |line: String| {
+        let columns: Vec<_> = line.split_ascii_whitespace().take(4).collect();
+        let [_, local, remote, CONNECTED | CLOSE_WAIT] = columns[..] else { return None };
+        parse_socket_address(local).filter(|it| is_own(it.ip()))?;
+        Some(parse_socket_address(remote)?.ip())
     };
-    inside(&namespace.file, read).unwrap_or_default()
+    inside(&namespace.file, || tcp_lines().filter_map(peer).collect()).unwrap_or_default()
+}
+
+/// The lines that describe the TCP sockets of the calling thread's namespace.
+fn tcp_lines() -> impl Iterator<Item = String> {
+    let tables =
+        ["", "6"].map(|version| File::open(format!("/proc/thread-self/net/tcp{version}")).ok());
+    let lines = |table| BufReader::new(table).lines().map_while(Result::ok);
+    tables.into_iter().flatten().flat_map(lines).take(MAX_SOCKETS)
 }
 
 /// The ports of the sockets that pass the filter `is_selected`, which receives the local address and whether the

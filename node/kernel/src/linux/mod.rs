@@ -97,7 +97,9 @@ pub use listen::{
     is_dns_redirected, open_dns_sockets, redirect_podman, reuse_dns_sockets,
     route_loopback_address,
 };
-pub use listeners::{listeners_in, listening_ports, server_ports, unaccepted_connections};
+pub use listeners::{
+    connected_peers, listeners_in, listening_ports, server_ports, unaccepted_connections,
+};
 pub use modules::{bridge_tracking_advice, missing_modules_advice};
 pub use nets::{host_nets, swarm_nets};
 pub use notifications::HostChanges;

@@ -9,7 +9,7 @@ use std::{
 use netnode_plan::{
     host::{
         lb::Explained,
-        planner::{Forwards, Host, OwnRow, State},
+        planner::{Forwards, Host, OwnRow, StaleConnections, State},
         tunnels::Tunnels,
     },
     records::{EndpointId, ServiceId},
@@ -29,6 +29,8 @@ pub(crate) enum Command {
     /// Sets the addresses of recently stopped containers for which a reverse proxy's connections are redirected to the
     /// remaining replicas.
     Forwards(Forwards),
+    /// Sets the TCP connections to released addresses.
+    StaleConnections(StaleConnections),
     /// Compares the rows that this host has published with its local endpoints, and returns the rows that are missing
     /// or outdated.
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
@@ -83,6 +85,10 @@ impl Planning {
             Command::Forwards(forwards) => {
                 self.planner.handle_forwards(forwards);
                 self.replan();
+            }
+            Command::StaleConnections(connections) => {
+                self.planner.handle_stale_connections(connections);
+                self.follow_tables();
             }
             Command::Plan(planned) => {
                 self.follow_tables();

@@ -20,11 +20,11 @@ use netnode_kernel::holders;
 use netnode_plan::{
     host::planner::{Local, Locals},
     numbers::{
-        releases::Releases,
+        releases::{Release, Releases},
         ring::{self, Refusal},
         spaces::SpaceId,
     },
-    records::{EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
+    records::{Driver, EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
     tables::catalog::Listed,
 };
 use netnode_runtime::tasks::spawn_blocking;
@@ -283,6 +283,26 @@ impl Addresses {
             // An error means that the node is stopping.
             let _ = addresses.release(freed).await;
         });
+    }
+
+    /// The addresses on overlays that this host has released in the last `period_s` seconds. On other networks, a device
+    /// that netnode doesn't know may have taken the address.
+    pub(super) fn released_within(&self, period_s: u64) -> Vec<(NetworkId, IpAddr)> {
+        let (catalog, releases) = (self.env.networks.catalog(), self.releases.borrow());
+        let is_overlay = |on| catalog.get(on).is_some_and(|it| it.record.driver == Driver::Overlay);
+        let recent = releases.within(local_time_s(), period_s);
+        recent.filter(|it| is_overlay(it.network)).flat_map(Release::on_network).collect()
+    }
+
+    /// Selects the addresses that are unused and in this host's ranges. That excludes an endpoint that has moved away.
+    pub(super) async fn vacant(
+        &self,
+        addresses: Vec<(NetworkId, IpAddr)>,
+    ) -> Result<BTreeSet<(NetworkId, IpAddr)>, Stopped> {
+        let numbers = addresses.into_iter().filter_map(|(network, address)| {
+            Some((self.numbers([(network, address.into())]).pop_first()?, (network, address)))
+        });
+        self.env.networks.ipam().select_vacant(numbers.collect()).await
     }
 
     /// Returns the addresses that this host uses from ranges that other hosts own.

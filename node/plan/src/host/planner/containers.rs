@@ -85,11 +85,12 @@ impl Planner {
         self.stale = true;
     }
 
-    /// Adds an endpoint's own forwarded addresses to the load balancing state of its network.
+    /// Adds an endpoint's own forwarded and reset addresses to the load balancing state of its network.
     fn with_forwards(&self, id: EndpointId, mut balance: Balance) -> Balance {
         for (address, spread) in self.forwards.get(&id).into_iter().flatten() {
             balance.put(*address, Some(spread.clone()));
         }
+        self.resets.add_to(id, &mut balance);
         balance
     }
 

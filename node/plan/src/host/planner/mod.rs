@@ -12,6 +12,7 @@
 //! | `outdated` | the networks and containers that need replanning |
 //! | `own_rows` | published rows that differ from the local state |
 //! | `ports` | host ports that services publish |
+//! | `resets` | TCP connections to released addresses |
 //! | `ingress` | the routing mesh |
 //! | `setup` | coexistence with the host's routing rules |
 //!
@@ -31,6 +32,7 @@ mod networks;
 mod outdated;
 mod own_rows;
 mod ports;
+mod resets;
 mod setup;
 #[cfg(test)]
 mod tests;
@@ -59,6 +61,8 @@ use networks::NetworkPlan;
 use outdated::Outdated;
 pub use own_rows::OwnRow;
 pub use ports::{Busy, Hindrance, MeshPorts};
+use resets::Resets;
+pub use resets::StaleConnections;
 
 use crate::{
     host::{
@@ -166,6 +170,7 @@ pub struct Planner {
     services: Arc<Services>,
     balances: Balances,
     forwards: Forwards,
+    resets: Resets,
     /// Whether the other nodes' table rows have arrived since startup. Only then can a kernel entry that matches no row
     /// be removed as stale.
     heard: bool,
@@ -202,6 +207,7 @@ impl Planner {
             services: Arc::default(),
             balances,
             forwards: Forwards::new(),
+            resets: Resets::default(),
             heard,
             left: BTreeSet::new(),
             cut_off: BTreeSet::new(),
@@ -436,6 +442,7 @@ impl Planner {
         self.plan_mesh_ports(busy, &exits, &mut plan);
         self.plan_egress(&exits, &mut plan);
         self.update_networks(&mut plan);
+        self.update_resets();
         self.update_containers(&plan);
         let mut wanted = self.containers.desired.clone();
         for sandbox in &self.left {

@@ -61,6 +61,14 @@ impl Ring {
         if is_free { Requested::Exact(n) } else { Requested::Any }
     }
 
+    /// Whether this node holds a number, has not allocated it, and knows of no other node that uses it.
+    pub fn is_vacant(&self, n: u128) -> bool {
+        let (me, numbers) = (self.ledger.me(), self.ledger.numbers());
+        self.holder_of(n) == Some(me)
+            && !numbers.is_allocated(n)
+            && numbers.user(n).is_none_or(|user| user == me)
+    }
+
     /// Whether a request may have to wait for a holder that is restarting or suspected. A caller that has a choice can try
     /// another number or space first.
     pub fn awaits_holder(&self, wanted: Requested) -> bool {
