@@ -117,6 +117,8 @@ pub const KEYS: &str = "/v1/keys";
 pub const ROTATE_KEYS: &str = "/v1/keys/rotate";
 /// `GET` returns the projects of `netdbctl compose`.
 pub const PROJECTS: &str = "/v1/compose/projects";
+/// `PUT` replaces this host's pinned addresses for a project.
+pub const PINS: &str = "/v1/compose/pins";
 /// `GET` returns [`Upgrade`](crate::upgrade::Upgrade).
 pub const UPGRADE: &str = "/v1/upgrade";
 /// `POST` switches the cluster to the highest protocol version that all live nodes support, and returns

@@ -17,7 +17,9 @@ pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
 
 /// Skips the rows of hosts that have left or were evicted, and rows that can't be decoded. A host that has expired
 /// still counts, because it may only be switched off.
-async fn records<T: HostRow + DeserializeOwned>(db: &NetDb) -> Result<Vec<OnHost<T>>, Stopped> {
+pub(crate) async fn records<T: HostRow + DeserializeOwned>(
+    db: &NetDb,
+) -> Result<Vec<OnHost<T>>, Stopped> {
     let rows = cluster_table(db, T::TABLE).await?.list("").await?;
     if rows.is_empty() {
         return Ok(Vec::new());

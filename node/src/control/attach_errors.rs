@@ -72,7 +72,9 @@ fn address_problem(error: &AddressError) -> Problem {
         AddressError::NoAddress { of, why }
         | AddressError::AddressUnavailable { of, why, .. }
         | AddressError::InUse { of, why, .. } => allocation_problem(why, of, error),
-        AddressError::InUseOnLan { .. } | AddressError::MacInUse { .. } => with(Code::Exists),
+        AddressError::Pinned { .. }
+        | AddressError::InUseOnLan { .. }
+        | AddressError::MacInUse { .. } => with(Code::Exists),
         AddressError::OutsideSubnets(_)
         | AddressError::TwoInSubnet { .. }
         | AddressError::Mac(_) => with(Code::Invalid),

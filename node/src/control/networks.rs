@@ -9,7 +9,7 @@ use axum::{
 use ipnet::IpNet;
 use netdb::Name;
 use netnode_api::{
-    compose::Projects,
+    compose::{Pin, Projects, SetPins},
     error::{Code, Problem},
     hosts::{Action, Kind},
     ipam::Usage,
@@ -63,6 +63,13 @@ pub(super) async fn projects(
         all.has_older_hosts = has_older_hosts(&control.db, Feature::OrderedCommands).await?;
     }
     Ok(Json(all))
+}
+
+pub(super) async fn set_pins(
+    State(control): State<Arc<Control>>,
+    JsonBody(request): JsonBody<SetPins>,
+) -> Result<Json<Vec<Pin>>, ApiError> {
+    Ok(Json(control.endpoints.set_pins(request).await?))
 }
 
 pub(super) async fn create(

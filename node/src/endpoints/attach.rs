@@ -289,7 +289,7 @@ impl Endpoints {
             resolv_conf,
             key: request.key,
             handed_over: request.hand_over,
-            fixed: request.addresses,
+            fixed: self.addresses.without_pins(network, request.addresses),
             bandwidth: request.bandwidth,
             policy,
             exit_mtu: listed.record.exit_mtu(),

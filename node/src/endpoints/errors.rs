@@ -119,6 +119,8 @@ pub(crate) enum AddressError {
     /// A requested address that is in use.
     #[error("{message}")]
     InUse { message: String, of: SpaceName, why: AllocateError },
+    #[error("address {address} is pinned to {to}; choose another address")]
+    Pinned { address: IpAddr, to: String },
     #[error("address {address} is already in use by device {mac} on the LAN connected to {parent}")]
     InUseOnLan { address: IpAddr, parent: LinkName, mac: Mac },
     #[error("failed to check for address conflicts on interface {parent}: {error}")]

@@ -17,7 +17,7 @@
 //! Further background tasks join the routing `mesh`, drain `backends`, `survey` the host's configuration and
 //! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
 //! `host_access` attaches the host to the overlays in that setting. `clashes` repairs duplicate allocations after a partition.
-//! `resets` ends the connections to released addresses.
+//! `resets` ends the connections to released addresses, and `pinning` chooses the addresses of placed services.
 
 mod access;
 mod addresses;
@@ -40,6 +40,7 @@ mod gateway;
 mod host_access;
 mod mesh;
 mod moves;
+mod pinning;
 pub(crate) mod policy_labels;
 mod resets;
 mod resolv_conf;
@@ -101,6 +102,8 @@ pub(crate) struct Endpoints {
     gate: ChangeGate,
     gateway: Arc<Gateway>,
     routers: Arc<routers::Routers>,
+    /// Held while the pins of a project are replaced.
+    pinning: Arc<tokio::sync::Mutex<()>>,
     pub(crate) host_access: host_access::HostAccess,
     pub(crate) planning: PlanningClient,
     pub(crate) addresses: Arc<Addresses>,

@@ -79,6 +79,7 @@ impl Endpoints {
             rows: RowPublisher::new(&env, scopes, &gate, further.clone()),
             gateway: Gateway::new(&env, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
+            pinning: Arc::default(),
             host_access: HostAccess::new(&settings.host_access),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
@@ -145,6 +146,7 @@ impl Endpoints {
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
         tasks::stateless("the announcer of released addresses", self, Self::announce_releases);
         tasks::stateless("the search for stale connections", self, Self::find_stale_connections);
+        tasks::stateless("the reader of pins", &self.addresses, Addresses::follow_pins);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);
         tasks::stateless("the drain timer", self, backends::end_drains);

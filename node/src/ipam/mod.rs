@@ -171,6 +171,23 @@ impl Ipam {
         self.allocate_with(id, move |ring| ring.request_for_previous(previous)).await
     }
 
+    /// Allocates a number that this node has pinned, or any number if an endpoint already has it.
+    pub(crate) async fn allocate_pin(&self, id: SpaceId, pin: u128) -> Result<u128, AllocateError> {
+        let (reply, response) = oneshot::channel();
+        self.send(move |task| {
+            // Release the number if the caller was cancelled.
+            if reply.send(task.allocator.claim_pin(task.now(), id, pin)) == Err(true) {
+                task.allocator.release(task.now(), id, pin);
+            }
+        })
+        .await?;
+        if response.await.map_err(|_| Stopped)? {
+            Ok(pin)
+        } else {
+            self.allocate(id, Requested::Any).await
+        }
+    }
+
     async fn allocate_with(
         &self,
         id: SpaceId,

@@ -3,7 +3,7 @@
 use super::{Client, ClientError};
 use crate::{
     Payload,
-    compose::{HostRow, Projects},
+    compose::{HostRow, Pin, Projects, SetPins},
     error::Code,
     operations as op,
     rows::{Lifetime, Operation, Write},
@@ -14,6 +14,11 @@ impl Client {
     /// Returns the Compose projects of all hosts.
     pub async fn projects(&self) -> Result<Projects, ClientError> {
         self.call(op::PROJECTS).await
+    }
+
+    /// Replaces this host's pinned addresses for a project, and returns them.
+    pub async fn set_pins(&self, request: &SetPins) -> Result<Vec<Pin>, ClientError> {
+        self.send(op::SET_PINS, request).await
     }
 
     /// Stores a record about the host with the ID `node`.

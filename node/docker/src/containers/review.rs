@@ -7,7 +7,7 @@ use std::{
 };
 
 use netnode_api::{
-    compose::{HostRow, Instance, Participation},
+    compose::{HostRow, Instance, Participation, Pin},
     services::Service,
 };
 use netnode_lifecycle::stored::StoredNetwork;
@@ -26,6 +26,7 @@ use crate::{
         names::{PUBLISH_LABEL, compose_project, service_spec},
         ports,
     },
+    networks::pins,
     notes::{Note, record_attempt},
     services::{
         catalog::{is_docker_managed, is_idle},
@@ -72,7 +73,11 @@ pub(crate) async fn follow_services(
     tokio::join!(
         reviews,
         tables::watch(env, &[SERVICES_TABLE, USAGE], &changed),
-        tables::watch(env, &[Participation::TABLE, Instance::TABLE], &env.containers_changed)
+        tables::watch(
+            env,
+            &[Participation::TABLE, Instance::TABLE, Pin::TABLE],
+            &env.containers_changed
+        )
     );
 }
 
@@ -106,6 +111,7 @@ impl Review {
         let ours = env.state.networks().networks;
         let mut notes = usage::unused_label_notes(&containers, |id| ours.contains_key(id));
         notes.extend(containers.iter().filter_map(|it| disconnected_note(it, &ids)));
+        notes.extend(pins::notes(env, &containers).await?);
         env.notes.set_unattached(notes);
         let mut rows = usage::rows(&containers, &ids);
         for container in containers.iter().filter(|it| it.is_running()) {

@@ -241,9 +241,26 @@ pub(crate) struct ContainerNetwork {
     address_v4: String,
     #[serde(rename = "GlobalIPv6Address")]
     address_v6: String,
+    #[serde(rename = "IPAMConfig", deserialize_with = "or_default")]
+    requested: RequestedAddresses,
+}
+
+/// The addresses from `--ip` and `--ip6`, or from a Compose file.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct RequestedAddresses {
+    #[serde(rename = "IPv4Address")]
+    v4: String,
+    #[serde(rename = "IPv6Address")]
+    v6: String,
 }
 
 impl ContainerNetwork {
+    /// Whether the container is configured with this address.
+    pub(crate) fn asks_for(&self, address: IpAddr) -> bool {
+        [&self.requested.v4, &self.requested.v6].iter().any(|text| text.parse() == Ok(address))
+    }
+
     /// The names that Docker gives the container on this network. A name may appear twice.
     pub(crate) fn names(&self) -> Vec<String> {
         [&self.aliases[..], &self.dns_names].concat()

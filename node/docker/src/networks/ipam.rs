@@ -1,7 +1,7 @@
 //! Allocates addresses for the IPAM driver. An address is reserved by creating an endpoint that a container later takes
 //! over.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
@@ -15,7 +15,10 @@ use crate::{
     env::Env,
     error::{Result, if_found, ignore_not_found},
     keys::{RESERVATION_PREFIX, attach_request, reservation_key},
-    networks::registry::Registry,
+    networks::{
+        pins::{self, Requester},
+        registry::Registry,
+    },
     protocol::{AddressRequest, MAC_ADDRESS},
 };
 
@@ -52,7 +55,38 @@ pub(crate) async fn request_address(
         return Ok(with_length(&request.address));
     }
     let network = network_of_pool(env, registry, &pool.to_string()).await?;
-    reserve_address(env, &network, pool, mac, &request.address).await
+    let (required, preferred) = apply_pins(env, &network, pool, &request.address).await?;
+    reserve_address(env, &network, pool, mac, required, &preferred).await
+}
+
+/// Returns the address that the container must get, which may be empty, and the pinned addresses that it should get if
+/// they are free. Docker accepts another address than it has asked for, so a service can have further containers.
+async fn apply_pins<'a>(
+    env: &Env,
+    network: &Network,
+    pool: IpNet,
+    requested: &'a str,
+) -> Result<(&'a str, BTreeSet<IpAddr>)> {
+    let unpinned = (requested, BTreeSet::new());
+    let Ok(address) = requested.parse() else { return Ok(unpinned) };
+    let projects = env.node.projects().await?;
+    let mut own =
+        projects.own_pins().filter(|it| it.network == network.id && !it.chosen.is_empty());
+    let Some(pin) = own.find(|it| it.chosen.contains(&address) || it.fixed.contains(&address))
+    else {
+        return Ok(unpinned);
+    };
+    match (pins::requester(env, pin, pool, address).await, pin.chosen.contains(&address)) {
+        (Requester::Service, true) => Ok(("", pin.chosen.clone())),
+        (Requester::Service, false) => Ok((requested, pin.chosen.clone())),
+        (Requester::OneOff, true) => Ok(("", BTreeSet::new())),
+        (Requester::Other, true) => Err(format!(
+            "address {address} is pinned to service {} of project {}; choose another address",
+            pin.service, pin.project
+        )
+        .into()),
+        (Requester::OneOff | Requester::Other, false) => Ok(unpinned),
+    }
 }
 
 /// Returns the cluster network that has this subnet. A new network may have to be registered first.
@@ -91,6 +125,7 @@ async fn reserve_address(
     pool: IpNet,
     mac: &str,
     address: &str,
+    preferred: &BTreeSet<IpAddr>,
 ) -> Result<String> {
     let key = reservation_key(&network.id, mac);
     let named = |addresses| {
@@ -99,7 +134,8 @@ async fn reserve_address(
     };
     let wanted: Vec<String> =
         [address].into_iter().filter(|address| !address.is_empty()).map(str::to_owned).collect();
-    let endpoint = env.node.attach_endpoint(&named(wanted.clone())).await?;
+    let first = wanted.iter().cloned().chain(preferred.iter().map(IpAddr::to_string)).collect();
+    let endpoint = env.node.attach_endpoint(&named(first)).await?;
     if let Some(own) = address_in_pool(&endpoint, pool, address) {
         return Ok(own);
     }

@@ -5,6 +5,7 @@
 //! the same subnet.
 
 mod conflicts;
+mod pins;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,6 +32,7 @@ use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::watch;
 
 use conflicts::Reports;
+use pins::Pins;
 
 use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
@@ -51,6 +53,7 @@ pub(crate) struct Addresses {
     history: watch::Receiver<History>,
     releases: watch::Receiver<Releases>,
     reports: Reports,
+    pins: Pins,
 }
 
 impl Addresses {
@@ -59,7 +62,13 @@ impl Addresses {
         history: watch::Receiver<History>,
         releases: watch::Receiver<Releases>,
     ) -> Arc<Self> {
-        Arc::new(Self { env: env.clone(), history, releases, reports: Reports::default() })
+        Arc::new(Self {
+            env: env.clone(),
+            history,
+            releases,
+            reports: Reports::default(),
+            pins: Pins::default(),
+        })
     }
 
     /// Registers the addresses from before the restart with the allocator.
@@ -68,6 +77,7 @@ impl Addresses {
         locals: &Locals,
         quarantined: &[QuarantinedAddress],
     ) -> Result<(), Stopped> {
+        self.read_pins().await?;
         let released: Vec<_> = self.releases.borrow().addresses().collect();
         let released = released.into_iter().flat_map(|(on, at)| self.numbers([(on, at.into())]));
         self.env.networks.ipam().restore_released(released.collect()).await?;
@@ -91,6 +101,7 @@ impl Addresses {
         request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
+        self.check_pins(network, &request.addresses, request.hand_over)?;
         let mut in_use = Vec::new();
         let found = self.probe_candidates(network, listed, request, allocated, &mut in_use).await;
         match found {
@@ -112,6 +123,7 @@ impl Addresses {
         let fixed: BTreeSet<_> = self.history.borrow().fixed().collect();
         let is_taken = |at| {
             fixed.contains(&(network, at))
+                || self.pinned_by(network, at).is_some()
                 || locals.values().any(|it| it.network == network && it.has_address(at))
         };
         self.releases.borrow().reusable(network, local_time_s(), is_taken).to_vec()
@@ -157,7 +169,7 @@ impl Addresses {
     }
 
     /// Allocates one address in each subnet, and appends it to `allocated`. Uses the requested address if there
-    /// is one, and otherwise prefers the endpoint's previous address.
+    /// is one, and otherwise prefers the endpoint's previous address. A pin of this host is only a preference.
     pub(super) async fn allocate(
         &self,
         network: NetworkId,
@@ -193,7 +205,10 @@ impl Addresses {
                 }
             };
             let space = SpaceId::Subnet(network, index);
+            let is_pin =
+                requested.and_then(|at| self.pinned_by(network, at)) == Some(self.env.db.id());
             let result = match (number, previous) {
+                (Some(number), _) if is_pin => ipam.allocate_pin(space, number).await,
                 (Some(number), _) => ipam.allocate(space, ring::Requested::Exact(number)).await,
                 (None, Some(previous)) => ipam.allocate_preferring(space, previous).await,
                 (None, None) => ipam.allocate(space, ring::Requested::Any).await,

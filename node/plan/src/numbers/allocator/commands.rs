@@ -100,6 +100,16 @@ impl<Q, T> Allocator<Q, T> {
         }
     }
 
+    /// Allocates a number that this node has pinned, even if its range has passed to another node. Returns `false` if
+    /// the number is in use, or is not this node's pin.
+    pub fn claim_pin(&mut self, now: Time, id: SpaceId, number: u128) -> bool {
+        let is_free = self.spaces.get(&id).is_some_and(|it| it.is_unclaimed_pin(self.me, number));
+        if is_free {
+            self.keep(now, id, Vec::from([number]));
+        }
+        is_free
+    }
+
     /// Restores releases that predate a restart, the oldest first, so that unused addresses are allocated before them.
     pub fn restore_released(
         &mut self,

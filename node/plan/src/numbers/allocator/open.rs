@@ -18,6 +18,8 @@ pub enum Source {
     Services,
     /// Rows of the table [`BORROWED`](super::BORROWED).
     Borrowed,
+    /// The addresses that a node has pinned to a service. Only that node can [claim](super::Allocator::claim_pin) them.
+    Pins,
 }
 
 /// Whether and when this node initialises an allocation space, by writing its first range.
@@ -87,6 +89,16 @@ impl<T> OpenSpace<T> {
     pub(super) fn poll_usage_warning(&mut self) -> Option<(u128, u128)> {
         let (used, size) = self.ring.fill();
         self.alarm.see(used, size).map(|_| (used, size))
+    }
+
+    /// Whether node `me` has pinned a number, and nothing else uses it. An endpoint row of `me` is only a leftover if
+    /// the number is not allocated.
+    pub(super) fn is_unclaimed_pin(&self, me: NodeId, number: u128) -> bool {
+        let user = |source| self.users.get(&source).and_then(|it| it.get(&number)).copied();
+        user(Source::Pins) == Some(me)
+            && !self.ring.is_allocated(number)
+            && [Source::Services, Source::Borrowed].map(user) == [None, None]
+            && user(Source::Endpoints).is_none_or(|user| user == me)
     }
 
     pub(super) fn change_users(

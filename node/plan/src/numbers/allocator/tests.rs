@@ -181,3 +181,33 @@ fn oldest_peer_request_is_dropped_when_too_many_are_pending() {
     assert!(!host.allocator.peer_requests.contains_key(&0));
     assert!(matches!(host.allocator.poll_output(), Some(Output::Reply { to: 7, .. })));
 }
+
+#[test]
+fn a_pin_is_allocated_only_to_its_node_and_only_once() {
+    let mut host = Host::new();
+    let now = host.now;
+    host.allocator.open(now, ID, "addresses".into(), space(3).recycling(), Role::Founder);
+    host.sync(true);
+    host.drain();
+    host.allocator.change_users(now, ID, Source::Pins, [(0, Some(ME)), (1, Some(OTHER))]);
+    let taken = [Requested::Exact(0), Requested::Exact(1), Requested::Any, Requested::Any];
+    assert_eq!(taken.map(|wanted| host.take(wanted)), [None, None, Some(2), None]);
+    assert_eq!([0, 0, 1].map(|n| host.allocator.claim_pin(now, ID, n)), [true, false, false]);
+    host.allocator.release(now, ID, 0);
+    assert_eq!(host.take(Requested::Any), None);
+    assert!(host.allocator.claim_pin(now, ID, 0));
+}
+
+#[test]
+fn a_pin_in_another_nodes_range_is_borrowed_unless_an_endpoint_there_has_it() {
+    let mut host = Host::new();
+    let now = host.now;
+    host.table.extend([held_by(OTHER, 8)]);
+    host.allocator.open(now, ID, "addresses".into(), space(8).recycling(), Role::Member);
+    host.sync(true);
+    host.drain();
+    host.allocator.change_users(now, ID, Source::Pins, [(0, Some(ME)), (1, Some(ME))]);
+    host.allocator.change_users(now, ID, Source::Endpoints, [(1, Some(OTHER))]);
+    assert_eq!([0, 1].map(|n| host.allocator.claim_pin(now, ID, n)), [true, false]);
+    assert!(host.allocator.ring(ID).unwrap().is_borrowed(0));
+}

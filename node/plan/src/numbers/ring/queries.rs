@@ -40,6 +40,11 @@ impl Ring {
         })
     }
 
+    /// Whether this node has allocated a number.
+    pub fn is_allocated(&self, number: u128) -> bool {
+        self.ledger.numbers().is_allocated(number)
+    }
+
     /// Whether a number is in use on this node but outside this node's ranges.
     pub fn is_borrowed(&self, number: u128) -> bool {
         self.ledger.numbers().is_allocated(number)
