@@ -11,7 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::{pins::Pin, placement::Placement};
+pub use self::{
+    pins::Pin,
+    placement::{Placement, is_configuration_file},
+};
 
 /// Marks a network that `netdbctl compose` created. The value is the project's name.
 pub const PROJECT_LABEL: &str = "netnode.project";

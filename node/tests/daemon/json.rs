@@ -33,7 +33,8 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
 /// Commands that need Docker: the module `vendor_networks` of the engine tests runs them.
-const COMPOSE: [&str; 4] = ["compose", "compose allow-copies", "compose promote", "compose undo"];
+const COMPOSE: [&str; 5] =
+    ["compose", "compose allow-copies", "compose place", "compose promote", "compose undo"];
 
 /// An example invocation of each `netdbctl` command, ordered so that each can succeed after the previous ones.
 const COMMAND_LINES: [&str; 68] = [

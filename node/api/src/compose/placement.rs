@@ -1,11 +1,17 @@
 //! The record of `netdbctl compose place`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::HostRow;
+use super::{HostRow, OnHost, Projects};
+
+/// The extensions of configuration files, which people often mount without `:ro`.
+const CONFIGURATION_FILES: [&str; 14] = [
+    "cfg", "cnf", "conf", "crt", "env", "ini", "json", "key", "pem", "sh", "toml", "xml", "yaml",
+    "yml",
+];
 
 /// The services of a project that the user has placed on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -15,6 +21,8 @@ pub struct Placement {
     pub project: String,
     /// The names of the services in the Compose file.
     pub services: BTreeSet<String>,
+    /// The path of the override file on the host. It is empty if the user keeps the file's text elsewhere.
+    pub file: String,
 }
 
 impl HostRow for Placement {
@@ -23,4 +31,27 @@ impl HostRow for Placement {
     fn subject(&self) -> String {
         self.project.clone()
     }
+}
+
+impl Projects {
+    /// This host's placement of a project.
+    pub fn own_placement(&self, project: &str) -> Option<&Placement> {
+        let mut own = self.placements.iter().filter(|it| it.is_self).map(|it| &it.record);
+        own.find(|it| it.project == project)
+    }
+
+    /// The hosts on which a service is placed.
+    pub fn hosts_of(
+        &self,
+        project: &str,
+        service: &str,
+    ) -> impl Iterator<Item = &OnHost<Placement>> {
+        let all = self.placements.iter();
+        all.filter(move |it| it.record.project == project && it.record.services.contains(service))
+    }
+}
+
+/// Whether a mounted path is probably a configuration file, which holds no data and can be copied to each host.
+pub fn is_configuration_file(path: &Path) -> bool {
+    path.extension().is_some_and(|end| CONFIGURATION_FILES.iter().any(|it| end == *it))
 }

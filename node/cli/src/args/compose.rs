@@ -20,7 +20,7 @@ pub(crate) struct Compose {
 }
 
 /// The options that are passed on to Compose.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Files {
     /// Compose file (can be repeated)
     #[arg(long, short, global = true, value_name = "PATH")]
@@ -36,9 +36,35 @@ pub(crate) struct Files {
     pub(crate) project_directory: Option<String>,
 }
 
+#[derive(Debug, Default, Args)]
+pub(crate) struct PlaceServices {
+    /// All services that run on this host (default: the current ones)
+    #[arg(value_name = "SERVICE")]
+    pub(crate) services: Vec<String>,
+    /// Take a service off this host, even if its data is here (can be repeated)
+    #[arg(long, value_name = "SERVICE")]
+    pub(crate) drop: Vec<String>,
+    /// Print the override file instead of creating it
+    #[arg(long, conflicts_with = "json")]
+    pub(crate) print: bool,
+    /// Use the networks even if they belong to a project with other services
+    #[arg(long)]
+    pub(crate) share: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ComposeCommand {
-    /// Remove the project's networks from this host
+    /// Choose the services that `docker compose up` starts on this host
+    #[command(after_help = crate::help::compose::PLACE)]
+    Place(PlaceServices),
+    #[command(flatten)]
+    Change(ComposeChange),
+}
+
+/// The subcommands that need only the project's name.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ComposeChange {
+    /// Remove the project's networks and placement from this host
     #[command(after_help = crate::help::compose::UNDO)]
     Undo,
     /// Move a service's names to its container on this host

@@ -1,74 +1,121 @@
-//! `netdbctl compose`, which creates a project's networks before Compose would create bridges with their names.
+//! `netdbctl compose`, which creates a project's networks before Compose would create bridges with their names, and
+//! limits the project to this host's services.
 
+mod assignment;
 mod change;
 mod docker;
 mod model;
+mod override_file;
+mod place;
 mod placement;
 mod plan;
+mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::{
     client::{Client, ClientError},
+    compose::shell_word,
     error::Code,
     networks::CreateNetwork,
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use self::plan::{Action, Facts, Plan};
+use self::{
+    plan::{Action, Facts, OverrideFile, Plan},
+    sources::Sources,
+};
 use super::print_json;
-use crate::{Io, args::compose::Compose, failure::Failure, text};
+use crate::{
+    Io,
+    args::compose::{Compose, ComposeCommand},
+    failure::Failure,
+    text,
+};
 
 /// How long to wait for netnode to add the networks to Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to try again while another host is creating the same network.
 const CREATE_RETRIES: usize = 5;
-/// The maximum number of reasons that are printed for a group of services.
-const MAX_REASONS: usize = 3;
 
 pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     let projects = client.projects().await?;
     if options.dry_run {
         writeln!(io.err, "This is a dry run, so nothing is changed.")?;
     }
-    if let Some(change) = &options.command {
-        let result = change::run(client, &options, change, &projects).await?;
-        return if options.json {
-            print_json(io, &json!({ "result": result }))
-        } else {
-            print(io, &result)
-        };
-    }
-    let (project, has_all_profiles) = options.files.read()?;
+    let request = match &options.command {
+        None => None,
+        Some(ComposeCommand::Place(request)) => Some(request),
+        Some(ComposeCommand::Change(change)) => {
+            let result = change::run(client, &options, change, &projects).await?;
+            return if options.json {
+                print_json(io, &json!({ "result": result }))
+            } else {
+                print(io, &result)
+            };
+        }
+    };
+    let sources = Sources::find(&options.files)?;
+    let (project, unread_profiles) = sources.read(None)?;
     let mut facts = Facts {
         project,
         directory: options.files.directory(),
         command: options.files.command(),
-        may_share: options.share,
+        place_command: None,
+        may_share: options.share || request.is_some_and(|it| it.share),
         cluster: client.networks().await?,
         projects,
         docker: docker::networks()?,
     };
+    let services = assignment::choose(&facts, request)?;
+    facts.place_command = services.as_ref().map(|it| assignment::command(it, request));
     let mut plan = facts.plan();
-    if !has_all_profiles {
-        plan.warnings.push("only the enabled profiles were read, because `docker compose --profile '*' config` fails".into());
-    }
+    plan.warnings.extend(unread_profiles.iter().map(|profile| {
+        let (compose, word) = (&facts.command, shell_word(profile));
+        format!("the services and networks of profile {profile} are skipped, because `docker {compose} --profile {word} config` fails")
+    }));
+    let pending =
+        place::prepare(client, (&facts, &sources), (services, request), &mut plan).await?;
     if plan.obstacles.is_empty() && !plan.networks.is_empty() && !options.dry_run {
         apply(client, &mut facts, &mut plan).await?;
     }
-    if options.json {
+    let mut printed = None;
+    if let Some(pending) = pending.filter(|_| plan.obstacles.is_empty()) {
+        let text = pending.save(client, &facts, &mut plan, options.dry_run).await?;
+        printed = request.is_some_and(|it| it.print).then_some(text);
+    }
+    report(io, &options, &facts, plan, printed)
+}
+
+/// Prints the result, or only the text of the override file. Fails if `docker compose up` must not follow.
+fn report(
+    io: &mut Io<'_>,
+    options: &Compose,
+    facts: &Facts,
+    plan: Plan,
+    printed: Option<String>,
+) -> Result<(), Failure> {
+    if let Some(text) = printed {
+        super::warn(io, &plan.warnings)?;
+        return Ok(write!(io.out, "{text}")?);
+    } else if options.json {
         print_json(io, &plan)?;
     } else if plan.obstacles.is_empty() {
-        print_plan(io, &plan, &facts.command, options.dry_run)?;
+        print_plan(io, &plan, options.dry_run)?;
+        print_hosts(io, &plan, facts, options.dry_run)?;
     }
-    if plan.obstacles.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::Failed(Vec::from_iter(plan.obstacles).join("\n")))
+    match plan.override_file {
+        _ if !plan.obstacles.is_empty() => {
+            Err(Failure::Failed(Vec::from_iter(plan.obstacles).join("\n")))
+        }
+        Some(OverrideFile { path, inclusion: Some(step), .. }) => Err(Failure::Failed(format!(
+            "Compose doesn't read {path} after the project's own files, so `docker compose up` is not safe yet. {step}"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -84,7 +131,7 @@ async fn apply(client: &Client, facts: &mut Facts, plan: &mut Plan) -> Result<()
                     let _ = client.remove_network(&id).await;
                 }
                 return Err(Failure::Failed(format!(
-                    "failed to create network {}: {error}. You can change its settings in compose.override.yml",
+                    "failed to create network {}: {error}. You can change its settings in your own override file",
                     step.name
                 )));
             }
@@ -136,12 +183,7 @@ async fn create(
     }
 }
 
-fn print_plan(
-    io: &mut Io<'_>,
-    plan: &Plan,
-    compose: &str,
-    is_dry_run: bool,
-) -> Result<(), Failure> {
+fn print_plan(io: &mut Io<'_>, plan: &Plan, is_dry_run: bool) -> Result<(), Failure> {
     super::warn(io, &plan.warnings)?;
     if plan.networks.is_empty() {
         return print(io, &format!("Project {} has no bridge network to replace.", plan.project));
@@ -163,9 +205,16 @@ fn print_plan(
     writeln!(io.out)?;
     for group in &plan.placement.together {
         let services: Vec<_> = group.services.iter().cloned().collect();
-        let mut reasons: Vec<_> = group.reasons.iter().take(MAX_REASONS).cloned().collect();
-        reasons.extend((group.reasons.len() > MAX_REASONS).then(|| "and more".to_owned()));
-        print(io, &format!("Must share a host: {} ({})", services.join(" "), reasons.join(", ")))?;
+        print(io, &format!("Must share a host: {} ({})", services.join(" "), group.summary()))?;
+    }
+    for (service, containers) in &plan.placement.beside_containers {
+        let containers = Vec::from_iter(containers.iter().map(String::as_str)).join(", ");
+        print(
+            io,
+            &format!(
+                "Must share a host with a container outside the project: {service} ({containers})"
+            ),
+        )?;
     }
     let with_data =
         plan.data_hosts.iter().map(|(service, host)| format!("{service}@{host}")).collect();
@@ -179,13 +228,53 @@ fn print_plan(
             print(io, &format!("{heading}: {}", services.join(" ")))?;
         }
     }
-    writeln!(
-        io.out,
-        "\nStart each service on one host; volumes don't move with it. On this host, run:"
-    )?;
-    print(io, &format!("  docker {compose} up -d --no-deps SERVICE..."))?;
-    print(io, "On each other host, copy the project's files and run:")?;
-    print(io, &format!("  netdbctl {compose} && docker {compose} up -d --no-deps SERVICE..."))
+    Ok(())
+}
+
+/// Prints the host of each service, and the next step.
+fn print_hosts(
+    io: &mut Io<'_>,
+    plan: &Plan,
+    facts: &Facts,
+    is_dry_run: bool,
+) -> Result<(), Failure> {
+    let compose = &facts.command;
+    if !plan.hosts.is_empty() {
+        let width = plan.hosts.keys().map(String::len).chain(["SERVICE".len()]).max().unwrap_or(0);
+        writeln!(io.out, "\n{:width$}  HOST", "SERVICE")?;
+        for (service, hosts) in &plan.hosts {
+            let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
+            print(
+                io,
+                &format!("{service:width$}  {}", if hosts.is_empty() { "nowhere" } else { &hosts }),
+            )?;
+        }
+    }
+    if let Some(OverrideFile { path, is_changed, .. }) = &plan.override_file {
+        let result = match (is_changed, is_dry_run) {
+            (false, _) => "up to date",
+            (true, true) => "would be written",
+            (true, false) => "written",
+        };
+        writeln!(io.out)?;
+        print(io, &format!("File {path}: {result}"))?;
+    }
+    let is_unplaced =
+        facts.place_command.is_none() && !(plan.networks.is_empty() && plan.hosts.is_empty());
+    if is_unplaced {
+        writeln!(
+            io.out,
+            "\n`docker compose up` starts all services on this host. To choose its services, run:"
+        )?;
+    } else if plan.hosts.values().any(BTreeSet::is_empty) {
+        writeln!(
+            io.out,
+            "\nTo place the remaining services, name all services of their host there:"
+        )?;
+    } else {
+        return Ok(());
+    }
+    print(io, &format!("  netdbctl {compose} place SERVICE... && docker {compose} up -d"))
 }
 
 fn print(io: &mut Io<'_>, line: &str) -> Result<(), Failure> {

@@ -2,12 +2,24 @@
 
 pub(crate) const COMPOSE: &str = "\
 Creates the project's networks in the cluster, and adds them to Docker on this
-host. Run it on each host before `docker compose up`, and again after you update
-the file. It starts no containers.
+host. It starts no containers. Start with `place` on each host. After you update
+the Compose file, run this command to update the networks and the override file,
+and to see the host of each service.
 
 Examples:
-  netdbctl compose && docker compose up -d --no-deps database redis
+  netdbctl compose place database redis && docker compose up -d
+  netdbctl compose && docker compose up -d
   netdbctl compose -f compose.prod.yml --dry-run";
+
+pub(crate) const PLACE: &str = "\
+Creates the project's networks, records this host's services, and writes an
+override file that removes all other services. The list replaces the previous
+one. This command requires Docker Compose 2.26 or later.
+
+Examples:
+  netdbctl compose place database redis && docker compose up -d
+  netdbctl compose place --drop redis
+  netdbctl compose place server --print";
 
 pub(crate) const UNDO: &str = "\
 Stop the project's containers first. The last host also removes the networks

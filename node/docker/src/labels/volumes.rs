@@ -2,25 +2,21 @@
 
 use std::path::Path;
 
+use netnode_api::compose::is_configuration_file;
+
 use crate::engine::Mount;
 
 /// Host paths that hold devices, sockets and settings. Mounting them doesn't count as storing data.
 const SYSTEM_PATHS: [&str; 7] =
     ["/dev", "/etc", "/lib/modules", "/proc", "/run", "/sys", "/var/run"];
-/// The extensions of configuration files, which people often mount without `:ro`.
-const CONFIGURATION_FILES: [&str; 15] = [
-    "cfg", "cnf", "conf", "crt", "env", "ini", "json", "key", "pem", "sh", "sock", "toml", "xml",
-    "yaml", "yml",
-];
 
 /// Whether a container can store data in this mount that other hosts don't see.
 pub(crate) fn holds_data(mount: &Mount) -> bool {
     let (source, destination) = (Path::new(&mount.source), Path::new(&mount.destination));
     let is_configuration = || {
         destination.starts_with("/etc")
-            || destination
-                .extension()
-                .is_some_and(|end| CONFIGURATION_FILES.iter().any(|it| end == *it))
+            || is_configuration_file(destination)
+            || destination.extension().is_some_and(|end| end == "sock")
     };
     mount.is_writable
         && match mount.kind.as_str() {

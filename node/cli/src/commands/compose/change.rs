@@ -14,9 +14,9 @@ use netnode_lifecycle::{
     service_names::{self, Command, Write},
 };
 
-use super::docker;
+use super::{docker, place::Removal, sources::Sources};
 use crate::{
-    args::compose::{Compose, ComposeCommand},
+    args::compose::{Compose, ComposeChange},
     failure::Failure,
 };
 
@@ -24,19 +24,24 @@ use crate::{
 pub(super) async fn run(
     client: &Client,
     options: &Compose,
-    change: &ComposeCommand,
+    change: &ComposeChange,
     projects: &Projects,
 ) -> Result<String, Failure> {
     let project = match &options.files.project_name {
         Some(name) => name.clone(),
-        None => options.files.read()?.0.name,
+        None => Sources::find(&options.files)?.read(None)?.0.name,
     };
     let (command, service, hosts) = match change {
-        ComposeCommand::Promote { service } => (Command::Promote, service, "this host only"),
-        ComposeCommand::AllowCopies { service } => {
+        ComposeChange::Promote { service } => (Command::Promote, service, "this host only"),
+        ComposeChange::AllowCopies { service } => {
             (Command::AllowCopies, service, "all hosts that run it")
         }
-        ComposeCommand::Undo => return undo(client, options, &project, projects).await,
+        ComposeChange::Undo => {
+            // With `-p`, the command also works outside the project's directory.
+            let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
+            let placement = Removal::new(&project, projects, candidates.unwrap_or_default());
+            return undo(client, options, (&project, &placement), projects).await;
+        }
     };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
@@ -55,7 +60,7 @@ pub(super) async fn run(
 async fn undo(
     client: &Client,
     options: &Compose,
-    project: &str,
+    (project, placement): (&str, &Removal<'_>),
     projects: &Projects,
 ) -> Result<String, Failure> {
     let (own, in_docker) = (projects.own(project), docker::networks()?);
@@ -83,8 +88,13 @@ async fn undo(
             )));
         }
     }
+    if !options.dry_run {
+        placement.apply(client).await?;
+    }
+    let with_notes = |result: String| [vec![result], placement.notes()].concat().join(" ");
     if own.is_none() && local.is_empty() && networks.is_empty() {
-        return Ok(format!("This host takes no part in project {project}."));
+        let time = if placement.is_empty() { "" } else { " any more" };
+        return Ok(with_notes(format!("This host takes no part in project {project}{time}.")));
     }
     if !options.dry_run {
         if let Some(own) = own {
@@ -106,11 +116,11 @@ async fn undo(
             }
         }
     }
-    Ok(format!(
+    Ok(with_notes(format!(
         "Removed the networks of project {project} from this host{}. To start its containers again, add \
          `--force-recreate` to `docker compose up`.",
         if networks.is_empty() { "" } else { " and from the cluster" }
-    ))
+    )))
 }
 
 async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), ClientError> {

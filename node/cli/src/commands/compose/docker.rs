@@ -1,17 +1,35 @@
 //! Runs the `docker` command, which reaches the same engine and reads the same files as the user's next command.
 
-use std::{collections::BTreeMap, path::Path, process::Command};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+    path::Path,
+    process::{Command, Stdio},
+};
 
 use netnode_api::compose::{PROJECT_LABEL, shell_word};
+use netnode_lifecycle::docker::COMPOSE_PROJECT;
 
-use super::model::Project;
 use crate::{args::compose::Files, failure::Failure};
+
+/// The length of the random name of an anonymous volume.
+const ANONYMOUS_NAME_LEN: usize = 64;
 
 /// Docker's networks by name, each with whether it is a network of `netdbctl compose`.
 pub(super) type Networks = BTreeMap<String, bool>;
 
+/// What Docker has on this host that may hold a project's data.
+#[derive(Debug, Default)]
+pub(super) struct Storage {
+    /// The names of all volumes.
+    pub(super) volumes: BTreeSet<String>,
+    /// The services that have a container, running or not.
+    pub(super) services: BTreeSet<String>,
+    pub(super) with_anonymous_volume: BTreeSet<String>,
+}
+
 impl Files {
-    fn arguments(&self) -> Vec<&str> {
+    pub(super) fn arguments(&self) -> Vec<&str> {
         let options = [
             ("-f", self.file.as_slice()),
             ("-p", self.project_name.as_slice()),
@@ -34,23 +52,6 @@ impl Files {
         let path = Path::new(".").join(given.unwrap_or(Path::new("")));
         path.canonicalize().unwrap_or(path).display().to_string()
     }
-
-    /// Reads the project with the services of all profiles, because other hosts may enable them. If an unused profile
-    /// is incomplete, reads only the enabled services, and returns `false` as well.
-    pub(super) fn read(&self) -> Result<(Project, bool), Failure> {
-        let config = |profiles: &[&str]| {
-            run(&[&self.arguments(), profiles, &["config", "--format", "json"]].concat())
-        };
-        let all = config(&["--profile", "*"]);
-        let is_complete = all.is_ok();
-        let project = serde_json::from_str(&all.or_else(|_| config(&[]))?).map_err(|error| {
-            Failure::Failed(format!(
-                "failed to read the output of `docker {} config --format json`: {error}",
-                self.command()
-            ))
-        })?;
-        Ok((project, is_complete))
-    }
 }
 
 pub(super) fn networks() -> Result<Networks, Failure> {
@@ -60,14 +61,51 @@ pub(super) fn networks() -> Result<Networks, Failure> {
     Ok(rows.map(|(name, project)| (name.to_owned(), !project.is_empty())).collect())
 }
 
+pub(super) fn storage(project: &str) -> Result<Storage, Failure> {
+    let volumes = run(&["volume", "ls", "--quiet"])?.lines().map(str::to_owned).collect();
+    let mut storage = Storage { volumes, ..Storage::default() };
+    let filter = format!("label={COMPOSE_PROJECT}={project}");
+    let format = "{{.Label \"com.docker.compose.service\"}}\t{{.Mounts}}";
+    let listed = run(&["ps", "--all", "--no-trunc", "--filter", &filter, "--format", format])?;
+    let is_anonymous = |name: &str| {
+        name.len() == ANONYMOUS_NAME_LEN && name.bytes().all(|it| it.is_ascii_hexdigit())
+    };
+    for (service, mounts) in listed.lines().filter_map(|line| line.split_once('\t')) {
+        storage.services.insert(service.to_owned());
+        storage
+            .with_anonymous_volume
+            .extend(mounts.split(',').any(is_anonymous).then(|| service.to_owned()));
+    }
+    Ok(storage)
+}
+
 /// Returns the command's standard output.
 pub(super) fn run(arguments: &[&str]) -> Result<String, Failure> {
-    let why = match Command::new("docker").args(arguments).output() {
+    run_with(arguments, &[], None)
+}
+
+/// Like [`run`], with additional environment variables and standard input.
+pub(super) fn run_with(
+    arguments: &[&str],
+    variables: &[(&str, &str)],
+    input: Option<&str>,
+) -> Result<String, Failure> {
+    let mut command = Command::new("docker");
+    command.args(arguments).envs(variables.iter().copied());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let done = command.spawn().and_then(|mut child| {
+        if let Some((mut pipe, input)) = child.stdin.take().zip(input) {
+            // A command that exits without reading its input explains why.
+            let _ = pipe.write_all(input.as_bytes());
+        }
+        child.wait_with_output()
+    });
+    let why = match done {
         Ok(done) if done.status.success() => {
             return Ok(String::from_utf8_lossy(&done.stdout).into());
         }
         Ok(done) => String::from_utf8_lossy(&done.stderr).trim().to_owned(),
-        Err(error) => format!("{error}. Install Docker with Compose 2.20 or later"),
+        Err(error) => format!("{error}. Install Docker with its Compose plugin"),
     };
     Err(Failure::Failed(format!("`docker {}` failed: {why}", arguments.join(" "))))
 }

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     net::IpAddr,
     path::PathBuf,
+    str::FromStr,
 };
 
 use ipnet::IpNet;
@@ -11,12 +12,22 @@ use netnode_api::{
     compose::PROJECT_LABEL,
     networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
 };
-use serde::{Deserialize, de::IgnoredAny};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, IgnoredAny},
+};
 
 /// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
 pub(super) const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
 /// The driver options that mean the same to Docker and to netnode.
 const COPIED_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "encrypted"];
+/// The prefixes of the labels that have a meaning for Compose or netnode, and that a file therefore can't set.
+const RESERVED_LABELS: [&str; 2] = ["com.docker.compose.", "netnode."];
+/// A cluster network has at most 64 labels of 256 bytes, and netnode needs some of them.
+const MAX_LABELS: usize = 56;
+const MAX_LABEL_LEN: usize = 256;
+/// The IPAM drivers whose work netnode's own driver does.
+const REPLACED_IPAM_DRIVERS: [&str; 4] = ["", "default", "netnode", "null"];
 /// The addresses of a range that containers may not get: the gateway and both ends of the subnet.
 const UNUSABLE_ADDRESSES: usize = 3;
 
@@ -33,6 +44,9 @@ pub(super) struct Project {
 #[serde(default)]
 pub(super) struct Service {
     image: String,
+    pub(super) container_name: String,
+    pub(super) depends_on: BTreeMap<String, Dependency>,
+    pub(super) use_api_socket: bool,
     pub(super) networks: BTreeMap<String, Option<Attachment>>,
     pub(super) network_mode: String,
     pub(super) ipc: String,
@@ -44,14 +58,32 @@ pub(super) struct Service {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(default)]
+pub(super) struct Dependency {
+    pub(super) condition: String,
+    pub(super) required: bool,
+    pub(super) restart: bool,
+}
+
+impl Default for Dependency {
+    fn default() -> Self {
+        Self { condition: "service_started".into(), required: true, restart: false }
+    }
+}
+
+#[derive(Debug, Deserialize)]
 pub(super) struct Attachment {
+    #[serde(default, deserialize_with = "address")]
     ipv4_address: Option<IpAddr>,
+    #[serde(default, deserialize_with = "address")]
     ipv6_address: Option<IpAddr>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Mount {
+    #[serde(rename = "type")]
+    pub(super) kind: String,
     /// A volume's key, or an absolute path. It is empty for an anonymous volume.
     pub(super) source: PathBuf,
     pub(super) read_only: bool,
@@ -69,18 +101,23 @@ pub(super) struct Resource {
     enable_ipv4: Option<bool>,
     enable_ipv6: Option<bool>,
     ipam: Ipam,
+    labels: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Ipam {
+    driver: String,
+    options: BTreeMap<String, IgnoredAny>,
     config: Vec<Pool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Pool {
+    #[serde(deserialize_with = "subnet")]
     subnet: Option<IpNet>,
+    #[serde(deserialize_with = "subnet")]
     ip_range: Option<IpNet>,
     gateway: Option<String>,
     aux_addresses: BTreeMap<String, String>,
@@ -91,9 +128,47 @@ impl Resource {
     pub(super) fn is_replaced(&self) -> bool {
         !self.external && matches!(self.driver.as_str(), "" | "bridge" | "overlay")
     }
+
+    /// The file's labels that a cluster network can have.
+    pub(super) fn copied_labels(&self) -> BTreeMap<String, String> {
+        let all = self.labels.iter().map(|(name, value)| (unescape(name), unescape(value)));
+        let is_allowed = |(name, value): &(String, String)| {
+            !RESERVED_LABELS.iter().any(|it| name.starts_with(it))
+                && name.len().max(value.len()) <= MAX_LABEL_LEN
+        };
+        all.filter(is_allowed).take(MAX_LABELS).collect()
+    }
+
+    /// The keys of a replaced network that have no effect.
+    pub(super) fn ignored_keys(&self) -> Vec<String> {
+        let copied = self.copied_labels();
+        let labels = self.labels.keys().filter(|it| !copied.contains_key(&unescape(it)));
+        let mut keys: Vec<_> = labels.map(|name| format!("the label {name}")).collect();
+        if !REPLACED_IPAM_DRIVERS.contains(&self.ipam.driver.as_str()) {
+            keys.push(format!("`ipam.driver: {}`", self.ipam.driver));
+        }
+        keys.extend((!self.ipam.options.is_empty()).then(|| "`ipam.options`".to_owned()));
+        keys
+    }
+
+    /// Whether the network turns IPv4 off, but would get an IPv4 subnet because `wanted` names no other subnet.
+    pub(super) fn gets_unwanted_ipv4(&self, wanted: &CreateNetwork) -> bool {
+        self.enable_ipv4 == Some(false) && wanted.subnets.is_empty()
+    }
 }
 
 impl Project {
+    /// Adds the services and resources of another profile.
+    pub(super) fn merge(&mut self, other: Self) {
+        for (name, mut service) in other.services {
+            // Compose may omit the optional dependencies on a disabled profile.
+            service.depends_on.extend(self.services.remove(&name).unwrap_or_default().depends_on);
+            self.services.insert(name, service);
+        }
+        self.networks.extend(other.networks);
+        self.volumes.extend(other.volumes);
+    }
+
     /// The services with their images, without the registries and tags that often differ between hosts.
     pub(super) fn identity(&self) -> BTreeMap<String, String> {
         let bare = |image: &str| Some(image.rsplit('/').next()?.split([':', '@']).next()?.into());
@@ -123,13 +198,14 @@ impl Project {
             labels: labels.map(|(name, value)| (name.into(), value.into())).into(),
             ..CreateNetwork::default()
         };
+        wanted.labels.extend(network.copied_labels());
         wanted.options.retain(|name, value| !is_ignored_option(name, value));
         if let Some((name, value)) =
             wanted.options.iter().find(|it| !COPIED_OPTIONS.contains(&it.0.as_str()))
         {
             return Err(format!(
                 "network {key} has the option {name}={value}, which netnode cannot apply. If you don't need the \
-                 option, set `driver_opts: !reset {{}}` for the network in compose.override.yml"
+                 option, set `driver_opts: !reset {{}}` for the network in your own override file"
             ));
         }
         let fixed = self.fixed_addresses(key);
@@ -160,6 +236,33 @@ impl Project {
         }
         Ok(wanted)
     }
+}
+
+/// `docker compose config` doubles each `$`, so that its output is a valid Compose file.
+pub(super) fn unescape(text: &str) -> String {
+    text.replace("$$", "$")
+}
+
+fn address<'de, D: Deserializer<'de>>(from: D) -> Result<Option<IpAddr>, D::Error> {
+    parsed(from, "an IP address, such as 10.1.0.2")
+}
+
+fn subnet<'de, D: Deserializer<'de>>(from: D) -> Result<Option<IpNet>, D::Error> {
+    parsed(from, "a subnet with a prefix length, such as 10.1.0.0/24")
+}
+
+/// Names an invalid value in the error, so that the user can find it in the file.
+fn parsed<'de, D: Deserializer<'de>, T: FromStr>(
+    from: D,
+    expected: &str,
+) -> Result<Option<T>, D::Error> {
+    let text = Option::<String>::deserialize(from)?;
+    let parse = |text: String| {
+        text.parse().map_err(|_| {
+            D::Error::custom(format!("{text:?} is not {expected}. Correct it in the Compose file"))
+        })
+    };
+    text.map(parse).transpose()
 }
 
 /// The largest block of `range` without a fixed address, if it has at least `size` addresses.

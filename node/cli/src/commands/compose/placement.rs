@@ -1,16 +1,34 @@
 //! Finds the services of a Compose project that can't be moved to another host freely. This module does no I/O.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
+use netnode_api::compose::is_configuration_file;
 use serde::Serialize;
 
 use super::model::{Mount, Project, Service};
 
 /// Paths that every host has, and through which containers exchange no data.
-const SYSTEM_PATHS: [&str; 7] =
-    ["/dev", "/etc/localtime", "/etc/timezone", "/lib/modules", "/proc", "/run/udev", "/sys"];
+const SYSTEM_PATHS: [&str; 12] = [
+    "/dev",
+    "/etc/group",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/passwd",
+    "/etc/ssl/certs",
+    "/etc/timezone",
+    "/lib/modules",
+    "/proc",
+    "/run/udev",
+    "/sys",
+];
 /// The types of volumes that several hosts can mount.
 const REMOTE_FILESYSTEMS: [&str; 3] = ["cifs", "nfs", "nfs4"];
+/// The maximum number of reasons that are printed for a group of services.
+const MAX_REASONS: usize = 3;
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Placement {
@@ -18,6 +36,8 @@ pub(super) struct Placement {
     /// The services in the host's network namespace.
     pub(super) host_access: Vec<String>,
     pub(super) docker_socket: Vec<String>,
+    /// The services that use containers outside the project, each with the names of those containers.
+    pub(super) beside_containers: BTreeMap<String, BTreeSet<String>>,
     /// The services that are in none of the other lists.
     pub(super) separate: Vec<String>,
 }
@@ -27,6 +47,15 @@ pub(super) struct Placement {
 pub(super) struct Group {
     pub(super) services: BTreeSet<String>,
     pub(super) reasons: BTreeSet<String>,
+}
+
+impl Group {
+    pub(super) fn summary(&self) -> String {
+        let mut reasons: Vec<_> =
+            self.reasons.iter().take(MAX_REASONS).map(String::as_str).collect();
+        reasons.extend((self.reasons.len() > MAX_REASONS).then_some("and more"));
+        reasons.join(", ")
+    }
 }
 
 impl Placement {
@@ -41,14 +70,26 @@ impl Placement {
             if service.network_mode == "host" {
                 placement.host_access.push(name.clone());
             }
-            if service.volumes.iter().any(is_docker_socket) {
+            if service.use_api_socket || service.volumes.iter().any(is_docker_socket) {
                 placement.docker_socket.push(name.clone());
+            }
+            for (_, reference) in references(service) {
+                if let Reference::Container(container) = reference
+                    && !project.services.iter().any(|it| is_container_of(project, it, container))
+                {
+                    placement
+                        .beside_containers
+                        .entry(name.clone())
+                        .or_default()
+                        .insert(container.to_owned());
+                }
             }
         }
         let is_free = |name: &&String| {
             placement.together.iter().all(|it| !it.services.contains(*name))
                 && !placement.host_access.contains(name)
                 && !placement.docker_socket.contains(name)
+                && !placement.beside_containers.contains_key(*name)
         };
         placement.separate = project.services.keys().filter(is_free).cloned().collect();
         placement
@@ -68,6 +109,46 @@ impl Placement {
     }
 }
 
+/// The target of a key that works only within one Docker engine.
+#[derive(Clone, Copy)]
+enum Reference<'a> {
+    Service(&'a str),
+    Container(&'a str),
+}
+
+/// The services and containers that a service refers to, each with the key that does so.
+fn references(service: &Service) -> Vec<(&'static str, Reference<'_>)> {
+    let modes =
+        [("network_mode", &service.network_mode), ("ipc", &service.ipc), ("pid", &service.pid)];
+    let modes = modes.into_iter().filter_map(|(key, mode)| match mode.split_once(':')? {
+        ("service", name) => Some((key, Reference::Service(name))),
+        ("container", name) => Some((key, Reference::Container(name))),
+        _ => None,
+    });
+    let volumes = service.volumes_from.iter().map(|it| match it.strip_prefix("container:") {
+        Some(rest) => ("volumes_from", Reference::Container(before_colon(rest))),
+        None => ("volumes_from", Reference::Service(before_colon(it))),
+    });
+    let links = service.links.iter().map(|it| ("links", Reference::Service(before_colon(it))));
+    modes.chain(volumes).chain(links).collect()
+}
+
+fn before_colon(text: &str) -> &str {
+    text.split(':').next().unwrap_or(text)
+}
+
+fn is_container_of(
+    project: &Project,
+    (name, service): (&String, &Service),
+    container: &str,
+) -> bool {
+    if !service.container_name.is_empty() {
+        return service.container_name == container;
+    }
+    let number = container.strip_prefix(&format!("{}-{name}-", project.name));
+    number.is_some_and(|it| it.parse::<u32>().is_ok())
+}
+
 /// The reasons why `service` needs the service `name` on its own host.
 fn ties(
     project: &Project,
@@ -75,21 +156,16 @@ fn ties(
     (name, other): (&String, &Service),
     local_networks: &[&String],
 ) -> BTreeSet<String> {
-    let joins = |mode: &str| mode.strip_prefix("service:") == Some(name);
-    let lists = |all: &[String]| all.iter().any(|it| it.split(':').next() == Some(name));
-    let keys = [
-        ("network_mode", joins(&service.network_mode)),
-        ("ipc", joins(&service.ipc)),
-        ("pid", joins(&service.pid)),
-        ("volumes_from", lists(&service.volumes_from)),
-        ("links", lists(&service.links)),
-    ];
-    let mut reasons: BTreeSet<_> =
-        keys.iter().filter(|it| it.1).map(|it| it.0.to_owned()).collect();
-    for own in service.volumes.iter().filter(|it| is_local_storage(project, it)) {
+    let is_other = |reference: Reference<'_>| match reference {
+        Reference::Service(service) => service == name,
+        Reference::Container(container) => is_container_of(project, (name, other), container),
+    };
+    let keys = references(service).into_iter().filter(|it| is_other(it.1));
+    let mut reasons: BTreeSet<_> = keys.map(|it| it.0.to_owned()).collect();
+    for own in local_storage(project, service) {
         let shares =
             |it: &Mount| it.source.starts_with(&own.source) && !(it.read_only && own.read_only);
-        if other.volumes.iter().filter(|it| is_local_storage(project, it)).any(shares) {
+        if local_storage(project, other).any(shares) {
             reasons.insert(format!("volume {}", own.source.display()));
         }
     }
@@ -100,11 +176,21 @@ fn ties(
     reasons
 }
 
+/// The mounts of a service whose content exists only on its host.
+pub(super) fn local_storage<'a>(
+    project: &'a Project,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a Mount> {
+    service.volumes.iter().filter(|it| is_local_storage(project, it))
+}
+
 fn is_local_storage(project: &Project, mount: &Mount) -> bool {
     let volume = mount.source.to_str().and_then(|key| project.volumes.get(key));
     let kind = volume.and_then(|it| it.driver_opts.get("type"));
     // An anonymous volume has no parent, and neither has the root directory, which monitoring tools mount.
     mount.source.parent().is_some()
+        && mount.kind != "image"
+        && (volume.is_some() || !is_configuration_file(&mount.source))
         && !is_docker_socket(mount)
         && !SYSTEM_PATHS.iter().any(|path| mount.source.starts_with(path))
         && kind.is_none_or(|it| !REMOTE_FILESYSTEMS.contains(&it.as_str()))

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::{
     docker,
-    model::{COMPOSE_NETWORK_LABEL, Project},
+    model::{COMPOSE_NETWORK_LABEL, Project, Resource},
     placement::Placement,
 };
 
@@ -22,6 +22,8 @@ pub(super) struct Facts {
     pub(super) directory: String,
     /// The word `compose` with the user's options.
     pub(super) command: String,
+    /// If the project is placed on this host, the words after `command` that repeat the placement.
+    pub(super) place_command: Option<String>,
     /// Whether the user allows networks that belong to another project.
     pub(super) may_share: bool,
     pub(super) cluster: Vec<Network>,
@@ -36,9 +38,20 @@ pub(super) struct Plan {
     pub(super) placement: Placement,
     /// The host that has the names of each service with writable volumes.
     pub(super) data_hosts: BTreeMap<String, String>,
+    /// The hosts on which each service is placed. It is empty until a host has run `place`.
+    pub(super) hosts: BTreeMap<String, BTreeSet<String>>,
+    pub(super) override_file: Option<OverrideFile>,
     pub(super) warnings: Vec<String>,
     /// The reasons why nothing can be changed, with the steps that the user can take.
     pub(super) obstacles: BTreeSet<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct OverrideFile {
+    pub(super) path: String,
+    pub(super) is_changed: bool,
+    /// If Compose doesn't read the file, the step that makes it do so.
+    pub(super) inclusion: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -74,6 +87,7 @@ impl Facts {
                         plan.obstacles.extend(found.and_then(|it| self.check(&wanted, it).err()));
                         plan.warnings.extend(self.exposed_address(key, &wanted, found));
                         plan.warnings.extend(self.hidden_clients(key, &wanted));
+                        check_keys(network, &wanted, found, &mut plan);
                         definition = wanted;
                     }
                     Err(why) => drop(plan.obstacles.insert(why)),
@@ -118,6 +132,11 @@ impl Facts {
             }
         }
         plan
+    }
+
+    /// The services that are placed on this host before the command.
+    pub(super) fn placed_services(&self) -> Option<&BTreeSet<String>> {
+        self.projects.own_placement(&self.project.name).map(|it| &it.services)
     }
 
     /// This host's record, once the plan's networks exist. Networks that the file no longer has stay, because
@@ -192,7 +211,7 @@ impl Facts {
         let remedy = if found.name.starts_with(&format!("{}_", self.project.name)) {
             "pass another project name with `-p`, here and to `docker compose` (a new name starts with empty volumes)"
         } else {
-            "give the network another `name:` in compose.override.yml"
+            "give the network another `name:` in your own override file"
         };
         Err(format!(
             "network {} belongs to project {project} in {directory} on host {}. Services that differ: {}.\nIf the \
@@ -224,10 +243,15 @@ impl Facts {
     }
 
     fn restart(&self) -> String {
-        format!(
-            "netdbctl {0} && docker {0} up -d --force-recreate --no-deps SERVICE...",
-            self.command
-        )
+        let compose = &self.command;
+        match &self.place_command {
+            Some(place) => {
+                format!("netdbctl {compose} {place} && docker {compose} up -d --force-recreate")
+            }
+            None => format!(
+                "netdbctl {compose} && docker {compose} up -d --force-recreate --no-deps SERVICE..."
+            ),
+        }
     }
 
     /// Warns about a fixed address that another container could get first.
@@ -285,6 +309,42 @@ impl Facts {
             )
         });
         dropped.chain(outdated).collect()
+    }
+}
+
+/// Reports the keys of a network that the cluster's network doesn't reflect. An existing network remains usable.
+fn check_keys(
+    network: &Resource,
+    wanted: &CreateNetwork,
+    found: Option<&Network>,
+    plan: &mut Plan,
+) {
+    let (name, ignored) = (&wanted.name, network.ignored_keys());
+    if !ignored.is_empty() {
+        plan.warnings.push(format!(
+            "network {name} is created without {}, which netnode cannot apply",
+            ignored.join(", ")
+        ));
+    }
+    let mut labels = network.copied_labels();
+    labels.retain(|label, value| found.is_some_and(|it| it.labels.get(label) != Some(value)));
+    if !labels.is_empty() {
+        plan.warnings.push(format!(
+            "network {name} lacks the file's labels {}, because labels are set only when a network is created. If you \
+             need them, run `netdbctl compose undo` on all hosts, and start again",
+            Vec::from_iter(labels.into_keys()).join(", ")
+        ));
+    }
+    if network.gets_unwanted_ipv4(wanted) {
+        let problem = format!(
+            "network {name} has `enable_ipv4: false`, which netnode can apply only to a network with an IPv6 subnet. \
+             Set `enable_ipv6: true`, and add a subnet under `ipam.config` in your own override file"
+        );
+        if found.is_some() {
+            plan.warnings.push(problem);
+        } else {
+            plan.obstacles.insert(problem);
+        }
     }
 }
 

@@ -1,0 +1,234 @@
+//! Decides which services run on this host, and whether that choice is safe. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use netnode_api::compose::shell_word;
+
+use super::{
+    docker::Storage,
+    model::Project,
+    override_file::Owner,
+    placement::local_storage,
+    plan::{Facts, Plan},
+    sources::{Content, Target},
+};
+use crate::{args::compose::PlaceServices, failure::Failure};
+
+/// The first release that was tested with `!reset` on a service and `!override` on its dependencies.
+const OLDEST_COMPOSE: (u32, u32) = (2, 26);
+
+/// The services that this host runs after the command, or `None` if the project isn't placed here. Without names,
+/// `place` starts from the current services.
+pub(super) fn choose(
+    facts: &Facts,
+    request: Option<&PlaceServices>,
+) -> Result<Option<BTreeSet<String>>, Failure> {
+    let (project, current) = (&facts.project, facts.placed_services());
+    let Some(PlaceServices { services, drop, .. }) = request else { return Ok(current.cloned()) };
+    let is_known = |name: &&String| project.services.contains_key(*name);
+    let all = words(project.services.keys());
+    if let Some(name) = services.iter().chain(drop).find(|it| !is_known(it)) {
+        return Err(Failure::NotFound(format!(
+            "project {} has no service {name}. Its services are: {all}",
+            project.name
+        )));
+    }
+    if let Some(name) = services.iter().find(|it| drop.contains(it)) {
+        return Err(Failure::Usage(format!("service {name} can't be both placed and dropped")));
+    }
+    if !services.is_empty() {
+        return Ok(Some(services.iter().cloned().collect()));
+    }
+    let current = current.ok_or_else(|| {
+        Failure::Usage(format!("name the services that run on this host. The project has: {all}"))
+    })?;
+    Ok(Some(current.iter().filter(|it| is_known(it) && !drop.contains(it)).cloned().collect()))
+}
+
+/// The words after `netdbctl compose` that place these services.
+pub(super) fn command(services: &BTreeSet<String>, request: Option<&PlaceServices>) -> String {
+    let dropped =
+        request.iter().flat_map(|it| &it.drop).map(|it| format!("--drop {}", shell_word(it)));
+    let print = request.filter(|it| it.print).map(|_| "--print".to_owned());
+    let all = ["place".to_owned()].into_iter().chain(services.iter().map(|it| shell_word(it)));
+    all.chain(dropped).chain(print).collect::<Vec<_>>().join(" ")
+}
+
+/// Checks the output of `docker compose version --short`. A development build has no number, and is accepted.
+pub(super) fn check_version(version: &str) -> Result<(), String> {
+    let version = version.trim();
+    let mut numbers = version.trim_start_matches('v').split('.').map(|it| it.parse::<u32>().ok());
+    let (major, minor) = OLDEST_COMPOSE;
+    match numbers.next().flatten().zip(numbers.next().flatten()) {
+        Some(found) if found < OLDEST_COMPOSE => Err(format!(
+            "placing services requires Docker Compose {major}.{minor} or later, but this host has {version}. Upgrade \
+             Compose"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that the override file belongs to this host and project, or may be replaced.
+pub(super) fn check_file(facts: &Facts, target: &Target, own: &Owner, plan: &mut Plan) {
+    let (path, compose) = (target.path.display().to_string(), &facts.command);
+    let file = match &target.content {
+        Content::Generated(file) => file,
+        Content::Foreign if facts.place_command.is_some() => {
+            plan.obstacles
+                .insert(format!("{path} exists, and netnode did not write it. Rename that file"));
+            return;
+        }
+        _ => return,
+    };
+    let Owner { project, host, host_id } = &file.owner;
+    let other_project = facts.projects.own_placement(project).filter(|_| *project != own.project);
+    let origin = if *project != own.project {
+        format!("was written for project {project}")
+    } else if *host_id != own.host_id {
+        format!("was copied from host {host}")
+    } else {
+        String::new()
+    };
+    if file.is_edited {
+        plan.obstacles.insert(format!(
+            "{path} was edited after netnode wrote it, so nothing was changed. Move your changes to another override \
+             file, such as compose.override.yaml. Then delete {path}, and run this command again"
+        ));
+    } else if other_project.is_some_and(|it| it.file == path) {
+        plan.obstacles.insert(format!(
+            "{path} places the services of project {project}. To run a second project from this directory, select \
+             its Compose file with `-f`. If you have renamed the project, first run `netdbctl compose -p {} undo`",
+            shell_word(project)
+        ));
+    } else if facts.place_command.is_none() {
+        let origin = if origin.is_empty() { "is left from an earlier placement" } else { &origin };
+        plan.obstacles.insert(format!(
+            "{path} {origin}, so Compose may start the wrong services. Name this host's services with \
+             `netdbctl {compose} place SERVICE...`, or delete the file"
+        ));
+    } else if !origin.is_empty() {
+        plan.warnings.push(format!(
+            "{path} {origin}, and is replaced. Leave this file out when you copy, commit or synchronise the project"
+        ));
+    }
+}
+
+/// Refuses to divide services that must share a host, and warns about services that are missing or placed twice.
+pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut Plan) {
+    for group in &plan.placement.together {
+        let (here, elsewhere) = (&group.services & local, &group.services - local);
+        if !here.is_empty() && !elsewhere.is_empty() {
+            plan.obstacles.insert(format!(
+                "{} must share a host with {} ({}). Name all of them or none in `netdbctl {} place`",
+                words(&here),
+                words(&elsewhere),
+                group.summary(),
+                facts.command
+            ));
+        }
+    }
+    for name in local {
+        let Some(service) = facts.project.services.get(name) else {
+            plan.warnings.push(format!(
+                "the file no longer has service {name}, which is placed on this host. If it was renamed, name this \
+                 host's services again with `netdbctl {} place SERVICE...`",
+                facts.command
+            ));
+            continue;
+        };
+        let others = facts.projects.hosts_of(&facts.project.name, name).filter(|it| !it.is_self);
+        let others = words(others.map(|it| &it.host));
+        if !others.is_empty() && local_storage(&facts.project, service).any(|it| !it.read_only) {
+            plan.warnings.push(format!(
+                "service {name} is also placed on {others}, and each host has its own data. If you are moving the \
+                 service, run `netdbctl compose place --drop {}` there",
+                shell_word(name)
+            ));
+        }
+    }
+}
+
+/// Refuses to take a service from the host that has its data, unless the user passes `--drop`.
+pub(super) fn check_data(
+    facts: &Facts,
+    local: &BTreeSet<String>,
+    request: &PlaceServices,
+    storage: &Storage,
+) -> Vec<String> {
+    let leaves = |name: &&String| {
+        facts.placed_services().is_none_or(|it| it.contains(*name))
+            && !local.contains(*name)
+            && !request.drop.contains(name)
+    };
+    let refusal = |name: &String| {
+        Some(format!(
+            "service {name} has data on this host ({}), which doesn't move to another host. Add the service to the \
+             list. To take it off this host anyway, add `--drop {}`; `docker compose up --remove-orphans` then removes \
+             its container",
+            data_of(facts, name, storage)?,
+            shell_word(name)
+        ))
+    };
+    facts.project.services.keys().filter(leaves).filter_map(refusal).collect()
+}
+
+/// Describes a service's data on this host. A directory alone proves nothing, because users copy it with the project.
+fn data_of(facts: &Facts, name: &str, storage: &Storage) -> Option<String> {
+    let Project { name: project, services, volumes, .. } = &facts.project;
+    let mut own = facts.projects.instances.iter().filter(|it| it.is_self).map(|it| &it.record);
+    let is_recorded = own.any(|it| it.project == *project && it.service == name);
+    let has_run = is_recorded || storage.services.contains(name);
+    let writable = local_storage(&facts.project, services.get(name)?).filter(|it| !it.read_only);
+    let mut found =
+        writable.filter_map(|mount| match mount.source.to_str().and_then(|it| volumes.get(it)) {
+            Some(volume) => {
+                storage.volumes.contains(&volume.name).then(|| format!("volume {}", volume.name))
+            }
+            None => has_run.then(|| mount.source.display().to_string()),
+        });
+    found.next().or_else(|| {
+        storage.with_anonymous_volume.contains(name).then(|| "an anonymous volume".into())
+    })
+}
+
+/// The hosts of each service, with `local` as this host's services. It is empty if no host has placed the project.
+pub(super) fn hosts(
+    facts: &Facts,
+    local: Option<&BTreeSet<String>>,
+    own: &Owner,
+) -> BTreeMap<String, BTreeSet<String>> {
+    let (projects, project) = (&facts.projects, &facts.project.name);
+    if local.is_none() && projects.placements.iter().all(|it| it.record.project != *project) {
+        return BTreeMap::new();
+    }
+    let of = |name: &String| {
+        let others = projects.hosts_of(project, name).filter(|it| !it.is_self).map(|it| &it.host);
+        let here = local.filter(|it| it.contains(name)).map(|_| &own.host);
+        (name.clone(), others.chain(here).cloned().collect())
+    };
+    facts.project.services.keys().map(of).collect()
+}
+
+/// Compares the project that Compose reads with the override file, `merged`, with the wanted services.
+pub(super) fn check_result(
+    project: &Project,
+    local: &BTreeSet<String>,
+    merged: &Project,
+) -> Result<(), String> {
+    let wanted: BTreeSet<_> = project.services.keys().filter(|it| local.contains(*it)).collect();
+    // A profile that can't be read may become readable without the other hosts' services.
+    let found: BTreeSet<_> =
+        merged.services.keys().filter(|it| project.services.contains_key(*it)).collect();
+    if found == wanted {
+        return Ok(());
+    }
+    Err(format!(
+        "this version of Compose doesn't apply the override file correctly to {}, so nothing was changed. Upgrade \
+         Compose",
+        words(&found ^ &wanted)
+    ))
+}
+
+fn words<'a>(all: impl IntoIterator<Item = &'a String>) -> String {
+    all.into_iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+}

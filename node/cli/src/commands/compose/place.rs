@@ -1,0 +1,211 @@
+//! Records this host's services, and writes and removes their override file.
+//!
+//! The row in the cluster is the placement, and the file is derived from it. The row is written first, so the next
+//! `netdbctl compose` completes an interrupted command. A file that netnode didn't write, or that was edited, is never
+//! changed.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File, Permissions},
+    io::{self, Write},
+    os::unix::fs::{MetadataExt, PermissionsExt, fchown},
+    path::{Path, PathBuf},
+    process,
+};
+
+use netnode_api::{
+    client::Client,
+    compose::{Placement, Projects},
+};
+
+use super::{
+    assignment, docker,
+    override_file::{self, Addresses, Owner},
+    plan::{Facts, OverrideFile, Plan},
+    sources::{Content, Sources, Target, shown},
+};
+use crate::{args::compose::PlaceServices, failure::Failure};
+
+/// Every user who can read the project's directory must be able to run Compose, whatever the umask of `sudo` is.
+const FILE_MODE: u32 = 0o644;
+
+/// A placement that has been checked, but not saved.
+pub(super) struct Pending {
+    owner: Owner,
+    services: BTreeSet<String>,
+    /// The file, unless the user only has its text printed.
+    target: Option<Target>,
+}
+
+/// Adds the hosts of the services and the obstacles to `plan`. `services` is the result of [`assignment::choose`].
+pub(super) async fn prepare(
+    client: &Client,
+    (facts, sources): (&Facts, &Sources<'_>),
+    (services, request): (Option<BTreeSet<String>>, Option<&PlaceServices>),
+    plan: &mut Plan,
+) -> Result<Option<Pending>, Failure> {
+    let (status, project) = (client.status().await?, &facts.project);
+    let owner = Owner { project: project.name.clone(), host: status.name, host_id: status.node };
+    let target = sources.target(&project.name);
+    assignment::check_file(facts, &target, &owner, plan);
+    plan.hosts = assignment::hosts(facts, services.as_ref(), &owner);
+    let Some(services) = services else { return Ok(None) };
+    assignment::check_version(&docker::run(&["compose", "version", "--short"])?)
+        .map_err(Failure::Failed)?;
+    assignment::check_services(facts, &services, plan);
+    if let Some(request) = request {
+        let storage = docker::storage(&project.name)?;
+        plan.obstacles.extend(assignment::check_data(facts, &services, request, &storage));
+    }
+    if plan.obstacles.is_empty() {
+        let text = override_file::render(project, &services, &owner, &Addresses::new());
+        let (merged, _) = sources.read(Some(&text)).map_err(|why| {
+            Failure::Failed(format!(
+                "the project doesn't work with only these services, so nothing was changed: {why}"
+            ))
+        })?;
+        plan.obstacles.extend(assignment::check_result(project, &services, &merged).err());
+    }
+    let was_printed =
+        facts.projects.own_placement(&project.name).is_some_and(|it| it.file.is_empty());
+    let is_printed = request.map_or(was_printed, |it| it.print);
+    let target = Some(target).filter(|it| !is_printed || it.content.generated().is_some());
+    if target.is_none() && request.is_none() {
+        plan.warnings.push(format!(
+            "this host's placement has no file. If the Compose file has changed, replace your copy of the override \
+             with the output of `netdbctl {} place --print`",
+            facts.command
+        ));
+    }
+    Ok(Some(Pending { owner, services, target }))
+}
+
+impl Pending {
+    /// Saves the row and the file, once the project's networks exist. Returns the file's text.
+    pub(super) async fn save(
+        &self,
+        client: &Client,
+        facts: &Facts,
+        plan: &mut Plan,
+        is_dry_run: bool,
+    ) -> Result<String, Failure> {
+        let Self { owner, services, target } = self;
+        let file = target.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
+        let row = Placement { project: owner.project.clone(), services: services.clone(), file };
+        let previous = facts.projects.own_placement(&owner.project);
+        if !is_dry_run && previous != Some(&row) {
+            client.store(&owner.host_id, &row).await?;
+        }
+        // The stable addresses of `services` are reserved here, before the file asks for them.
+        let addresses = Addresses::new();
+        let text = override_file::render(&facts.project, services, owner, &addresses);
+        if let Some(Target { path, content, inclusion }) = target {
+            let is_changed = content.generated().is_none_or(|it| it.text != text);
+            if is_changed
+                && !is_dry_run
+                && let Err(error) = write(path, &text)
+            {
+                match previous {
+                    Some(previous) => client.store(&owner.host_id, previous).await?,
+                    None => client.erase(&owner.host_id, &row).await?,
+                }
+                return Err(Failure::Failed(format!(
+                    "failed to write {}: {error}. The placement is unchanged. Make the directory writable, or pass \
+                     `--print` to `place` and save the text yourself",
+                    path.display()
+                )));
+            }
+            let (path, inclusion) = (shown(path), inclusion.clone());
+            plan.override_file = Some(OverrideFile { path, is_changed, inclusion });
+        }
+        // The addresses of all other services are released here, once the file no longer asks for them.
+        Ok(text)
+    }
+}
+
+/// What `undo` removes of a placement.
+pub(super) struct Removal<'a> {
+    row: Option<&'a Placement>,
+    files: BTreeSet<PathBuf>,
+    edited_files: BTreeSet<PathBuf>,
+}
+
+impl<'a> Removal<'a> {
+    /// Looks for the project's files among `candidates`, and at the place that the row names.
+    pub(super) fn new(project: &str, projects: &'a Projects, candidates: Vec<PathBuf>) -> Self {
+        let row = projects.own_placement(project);
+        let mut removal = Self { row, files: BTreeSet::new(), edited_files: BTreeSet::new() };
+        for path in candidates.into_iter().chain(row.map(|it| PathBuf::from(&it.file))) {
+            match Content::of(&path).generated().filter(|it| it.owner.project == project) {
+                Some(file) if file.is_edited => removal.edited_files.insert(path),
+                Some(_) => removal.files.insert(path),
+                None => continue,
+            };
+        }
+        removal
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.row.is_none() && self.files.is_empty() && self.edited_files.is_empty()
+    }
+
+    /// Removes the files first, because only the row leads a second run to them from another directory.
+    pub(super) async fn apply(&self, client: &Client) -> Result<(), Failure> {
+        for path in &self.files {
+            fs::remove_file(path).map_err(|error| {
+                Failure::Failed(format!(
+                    "failed to remove {}: {error}. Remove it, and run this command again",
+                    path.display()
+                ))
+            })?;
+        }
+        // All stable addresses of the project are released here, even if the row is already gone.
+        if let Some(row) = self.row {
+            client.erase(&client.status().await?.node, row).await?;
+        }
+        Ok(())
+    }
+
+    /// The sentences that follow the result of `undo`.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let removed = self.files.iter().map(|it| {
+            format!(
+                "Removed {}, so `docker compose up` starts all services here. If COMPOSE_FILE or `-f` names that file, \
+                 remove it there too.",
+                shown(it)
+            )
+        });
+        let kept = self.edited_files.iter().map(|it| {
+            format!("Kept {}, because it was edited. Remove netnode's lines from it.", shown(it))
+        });
+        let printed = self.row.filter(|it| it.file.is_empty());
+        let printed =
+            printed.map(|_| "Remove your copy of the output of `place --print`.".to_owned());
+        removed.chain(kept).chain(printed).collect()
+    }
+}
+
+/// Replaces a file atomically, and gives it to the owner of its directory.
+fn write(path: &Path, text: &str) -> io::Result<()> {
+    let directory = File::open(path.parent().unwrap_or(Path::new(".")))?;
+    let temporary = path.with_added_extension(format!("{}.new", process::id()));
+    // Root writes to a user's directory here, so an existing file or link must not be opened.
+    let mut file = File::create_new(&temporary)?;
+    let mut fill = || {
+        let owner = directory.metadata()?;
+        // Only root can change the owner, and some file systems have neither owners nor modes.
+        let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
+        let _ = file.set_permissions(Permissions::from_mode(FILE_MODE));
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    if let Err(error) = fill() {
+        // The first error is the cause.
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
+    }
+    // The file is in place, even if its file system can't sync directories.
+    let _ = directory.sync_all();
+    Ok(())
+}

@@ -1,0 +1,279 @@
+//! Finds the files that Compose reads for a project, and reads the project without netnode's override file. All hosts
+//! therefore see the same services.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+};
+
+use netnode_api::compose::shell_word;
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::{
+    docker,
+    model::{Project, unescape},
+    override_file::Generated,
+};
+use crate::{args::compose::Files, failure::Failure};
+
+/// The files that Compose looks for, in its order of preference. It reads one file of each list.
+const BASE_FILES: [&str; 4] =
+    ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+const OVERRIDE_FILES: [&str; 4] = [
+    DEFAULT_TARGET,
+    "compose.override.yaml",
+    "docker-compose.override.yml",
+    "docker-compose.override.yaml",
+];
+/// Compose prefers this name, so an override file that is added later can't disable the placement.
+const DEFAULT_TARGET: &str = "compose.override.yml";
+/// The start of the file's name if the user has to include it. The project's name follows.
+const TARGET_PREFIX: &str = "compose.netnode-";
+/// Only this many bytes of a file are read. A generated file that was longer would count as edited.
+const MAX_FILE_BYTES: u64 = 4 << 20;
+/// A project that shows the variables that select the files. Only Compose knows exactly how it reads `.env`.
+const PROBE: &str = r#"services:
+  probe:
+    image: probe
+    labels: { files: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}" }
+"#;
+
+/// The Compose files of a project.
+pub(super) struct Sources<'a> {
+    options: &'a Files,
+    selection: Selection,
+    directory: PathBuf,
+    /// The project's own files.
+    inputs: Vec<PathBuf>,
+    /// The selected files that netnode wrote, or that are missing and have the name of such a file.
+    generated: Vec<PathBuf>,
+    /// Whether a generated file comes after all inputs, so that no input can restore a service.
+    ends_with_generated: bool,
+}
+
+/// How the user selects the files.
+#[derive(PartialEq, Eq)]
+enum Selection {
+    Options,
+    /// `COMPOSE_FILE`, with this separator.
+    Variable(String),
+    DefaultNames,
+}
+
+/// The place of this host's override file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Target {
+    pub(super) path: PathBuf,
+    pub(super) content: Content,
+    /// If Compose wouldn't read the file, the step that makes it do so.
+    pub(super) inclusion: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Content {
+    #[default]
+    Missing,
+    /// netnode didn't write the file, or can't read it.
+    Foreign,
+    Generated(Generated),
+}
+
+impl Content {
+    pub(super) fn of(path: &Path) -> Self {
+        if path.symlink_metadata().is_err() {
+            return Self::Missing;
+        }
+        // Reading a pipe would take its content from Compose.
+        let file = path.is_file().then(|| File::open(path).ok()).flatten();
+        let mut bytes = Vec::new();
+        let read = file.and_then(|it| it.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok());
+        let generated = read.and_then(|_| Generated::parse(&String::from_utf8_lossy(&bytes)));
+        generated.map_or(Self::Foreign, Self::Generated)
+    }
+
+    pub(super) fn generated(&self) -> Option<&Generated> {
+        if let Self::Generated(file) = self { Some(file) } else { None }
+    }
+}
+
+impl<'a> Sources<'a> {
+    pub(super) fn find(options: &'a Files) -> Result<Self, Failure> {
+        let mut directory = PathBuf::from(options.directory());
+        let (selection, listed): (_, Vec<PathBuf>) = if !options.file.is_empty() {
+            (Selection::Options, options.file.iter().map(PathBuf::from).collect())
+        } else if let Some((files, separator)) = file_variable(options)? {
+            let listed = files.split(&separator).map(PathBuf::from).collect();
+            (Selection::Variable(separator), listed)
+        } else {
+            let listed = default_files(&directory);
+            directory = listed.first().and_then(|it| it.parent()).map_or(directory, Path::to_owned);
+            (Selection::DefaultNames, listed)
+        };
+        let ends_with_generated = listed.last().is_some_and(|it| is_generated(it));
+        let (generated, mut inputs): (Vec<_>, Vec<_>) =
+            listed.into_iter().partition(|it| is_generated(it));
+        if let Some(only) = generated.first().filter(|_| inputs.is_empty()) {
+            return Err(Failure::Failed(format!(
+                "{} is a file of `netdbctl compose place`, or contains one. Select the project's own Compose file, \
+                 without that text",
+                only.display()
+            )));
+        }
+        if selection == Selection::DefaultNames {
+            inputs.truncate(2);
+        }
+        Ok(Self { options, selection, directory, inputs, generated, ends_with_generated })
+    }
+
+    /// Reads the project with the services of all profiles, because other hosts may enable them. Also returns the
+    /// profiles that Compose can't read. `addition` is the text of a further override file.
+    pub(super) fn read(&self, addition: Option<&str>) -> Result<(Project, Vec<String>), Failure> {
+        let config = |profile: &[&str], checks: &[&str]| {
+            self.compose(&[profile, &["config", "--format", "json"], checks].concat(), addition)
+        };
+        if let Ok(all) = config(&["--profile", "*"], &[]) {
+            return Ok((parse(&all)?, Vec::new()));
+        }
+        // Profiles may exclude each other, or be incomplete. A profile may also depend on the services of another.
+        let (mut project, mut unread): (Project, _) = (parse(&config(&[], &[])?)?, Vec::new());
+        for profile in self.compose(&["config", "--profiles"], addition)?.lines() {
+            match config(&["--profile", profile], &["--no-consistency"]) {
+                Ok(part) => project.merge(parse(&part)?),
+                Err(_) => unread.push(profile.to_owned()),
+            }
+        }
+        Ok((project, unread))
+    }
+
+    /// Chooses the override file. A file that the project already has keeps its name.
+    pub(super) fn target(&self, project: &str) -> Target {
+        let [default, named] = self.usual_paths(project);
+        let is_own = |path: &&PathBuf| {
+            Content::of(path).generated().is_some_and(|it| it.owner.project == project)
+        };
+        let has_no_override = self.selection == Selection::DefaultNames && self.inputs.len() == 1;
+        let is_free = has_no_override && Content::of(&default) == Content::Missing;
+        let existing =
+            self.generated.first().or_else(|| [&default, &named].into_iter().find(is_own));
+        let path = absolute(existing.unwrap_or(if is_free { &default } else { &named }));
+        let is_read = match self.selection {
+            Selection::DefaultNames => has_no_override && path != named,
+            _ => self.ends_with_generated && self.generated.len() == 1,
+        };
+        let inclusion = (!is_read).then(|| self.inclusion(&path));
+        Target { content: Content::of(&path), path, inclusion }
+    }
+
+    /// The places that may have an override file of this project.
+    pub(super) fn candidates(&self, project: &str) -> Vec<PathBuf> {
+        self.generated.iter().map(|it| absolute(it)).chain(self.usual_paths(project)).collect()
+    }
+
+    fn usual_paths(&self, project: &str) -> [PathBuf; 2] {
+        [DEFAULT_TARGET.to_owned(), format!("{TARGET_PREFIX}{project}.yml")]
+            .map(|name| self.directory.join(name))
+    }
+
+    fn inclusion(&self, target: &Path) -> String {
+        let files: Vec<_> = self.inputs.iter().map(|it| shown(it)).chain([shown(target)]).collect();
+        let separator = match &self.selection {
+            Selection::Options => {
+                let command = Files { file: files, ..self.options.clone() }.command();
+                return format!(
+                    "Use these options from now on, also for `netdbctl`:\n  docker {command} up -d"
+                );
+            }
+            Selection::Variable(separator) => separator,
+            Selection::DefaultNames => ":",
+        };
+        format!(
+            "Set this variable in the project's .env file:\n  COMPOSE_FILE={}",
+            shell_word(&files.join(separator))
+        )
+    }
+
+    /// Runs Compose on the inputs. Unless the user passed `-f`, they are selected with `COMPOSE_FILE`, because `-f`
+    /// changes which `.env` file Compose reads.
+    fn compose(&self, words: &[&str], addition: Option<&str>) -> Result<String, Failure> {
+        let inputs = self.inputs.iter().map(|it| it.display().to_string());
+        let files: Vec<_> = inputs.chain(addition.map(|_| "-".to_owned())).collect();
+        let (mut options, list) = (self.options.clone(), files.join("\n"));
+        let mut variables = Vec::new();
+        if self.selection == Selection::Options {
+            options.file = files;
+        } else if !self.generated.is_empty() || addition.is_some() {
+            variables.extend([("COMPOSE_FILE", list.as_str()), ("COMPOSE_PATH_SEPARATOR", "\n")]);
+        }
+        docker::run_with(&[&options.arguments(), words].concat(), &variables, addition)
+    }
+}
+
+/// The path relative to the working directory, if it is below that directory.
+pub(super) fn shown(path: &Path) -> String {
+    let here = env::current_dir().unwrap_or_default();
+    path.strip_prefix(here).unwrap_or(path).display().to_string()
+}
+
+/// Resolves the directory, because the file itself may be missing.
+fn absolute(path: &Path) -> PathBuf {
+    let parent = Path::new(".").join(path.parent().unwrap_or(Path::new(""))).canonicalize().ok();
+    parent.zip(path.file_name()).map_or(path.to_owned(), |(parent, name)| parent.join(name))
+}
+
+fn is_generated(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    match Content::of(path) {
+        Content::Missing => name.starts_with(TARGET_PREFIX),
+        content => content.generated().is_some(),
+    }
+}
+
+/// The Compose file in `start` or the nearest directory above it, followed by all override files beside it.
+fn default_files(start: &Path) -> Vec<PathBuf> {
+    let existing = |directory: &Path, names: [&str; 4]| {
+        names
+            .map(|name| directory.join(name))
+            .into_iter()
+            .filter(|it| it.exists())
+            .collect::<Vec<_>>()
+    };
+    let found = start.ancestors().find_map(|directory| {
+        let base = existing(directory, BASE_FILES).into_iter().next()?;
+        Some([vec![base], existing(directory, OVERRIDE_FILES)].concat())
+    });
+    found.unwrap_or_default()
+}
+
+/// The value of `COMPOSE_FILE` and its separator, from the environment or an environment file.
+fn file_variable(options: &Files) -> Result<Option<(String, String)>, Failure> {
+    #[derive(Deserialize)]
+    struct Probe {
+        services: BTreeMap<String, Labelled>,
+    }
+    #[derive(Deserialize)]
+    struct Labelled {
+        labels: BTreeMap<String, String>,
+    }
+    let options =
+        Files { file: vec!["-".into()], project_name: Some("probe".into()), ..options.clone() };
+    let words = [options.arguments(), vec!["config", "--format", "json"]].concat();
+    let probe: Probe = parse(&docker::run_with(&words, &[], Some(PROBE))?)?;
+    let value = |name: &str| {
+        let value = probe.services.get("probe")?.labels.get(name)?;
+        (!value.is_empty()).then(|| unescape(value))
+    };
+    Ok(value("files").zip(value("separator")))
+}
+
+/// Parses the output of `docker compose config`. An error omits the position, because the user never sees that output.
+pub(super) fn parse<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
+    serde_json::from_str(json).map_err(|error| {
+        let (why, position) =
+            (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
+        let why = why.strip_suffix(&position).unwrap_or(&why);
+        Failure::Failed(format!("failed to read the Compose project: {why}"))
+    })
+}
