@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     pins::{Pin, SetPins},
-    placement::Placement,
+    placement::{Placement, is_configuration_file},
 };
 
 /// Marks a network that `netdbctl compose` created. The value is the project's name.
