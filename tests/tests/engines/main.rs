@@ -41,6 +41,7 @@ macro_rules! on_old_and_new_docker {
 mod beside;
 mod cni;
 mod compose_names;
+mod compose_pins;
 mod compose_services;
 mod differential;
 mod differential_egress;

@@ -38,7 +38,12 @@ const DRIVER: &str = "docker network ls -f name=shop_default --format '{{.Driver
 
 /// Starts two hosts with Compose 2, on which [`shell_in`] finds `netdbctl`.
 pub(crate) async fn start(test: &str) -> Option<Engines> {
-    let engines = Engines::start_on(test, &[Some(Debian::Trixie); 2]).await.unwrap()?;
+    start_on(test, Debian::Trixie).await
+}
+
+/// Like [`start`], with another release of Docker.
+pub(crate) async fn start_on(test: &str, system: Debian) -> Option<Engines> {
+    let engines = Engines::start_on(test, &[Some(system); 2]).await.unwrap()?;
     let netdbctl = Binaries::find().unwrap().netdbctl;
     for (machine, node) in engines.machines.iter().zip(&engines.cluster.nodes) {
         let script =

@@ -23,6 +23,8 @@ pub struct Placement {
     pub services: BTreeSet<String>,
     /// The path of the override file on the host. It is empty if the user keeps the file's text elsewhere.
     pub file: String,
+    /// Whether the user has turned off the pinning of addresses.
+    pub has_no_pins: bool,
 }
 
 impl HostRow for Placement {

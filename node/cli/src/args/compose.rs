@@ -47,6 +47,9 @@ pub(crate) struct PlaceServices {
     /// Print the override file instead of creating it
     #[arg(long, conflicts_with = "json")]
     pub(crate) print: bool,
+    /// Remove the services' pinned addresses, and pin none
+    #[arg(long)]
+    pub(crate) no_pins: bool,
     /// Use the networks even if they belong to a project with other services
     #[arg(long)]
     pub(crate) share: bool,

@@ -6,6 +6,7 @@ mod change;
 mod docker;
 mod model;
 mod override_file;
+mod pins;
 mod place;
 mod placement;
 mod plan;

@@ -50,8 +50,9 @@ pub(super) fn command(services: &BTreeSet<String>, request: Option<&PlaceService
     let dropped =
         request.iter().flat_map(|it| &it.drop).map(|it| format!("--drop {}", shell_word(it)));
     let print = request.filter(|it| it.print).map(|_| "--print".to_owned());
+    let no_pins = request.filter(|it| it.no_pins).map(|_| "--no-pins".to_owned());
     let all = ["place".to_owned()].into_iter().chain(services.iter().map(|it| shell_word(it)));
-    all.chain(dropped).chain(print).collect::<Vec<_>>().join(" ")
+    all.chain(dropped).chain(print).chain(no_pins).collect::<Vec<_>>().join(" ")
 }
 
 /// Checks the output of `docker compose version --short`. A development build has no number, and is accepted.

@@ -14,7 +14,7 @@ use netnode_lifecycle::{
     service_names::{self, Command, Write},
 };
 
-use super::{docker, place::Removal, sources::Sources};
+use super::{docker, pins, place::Removal, sources::Sources};
 use crate::{
     args::compose::{Compose, ComposeChange},
     failure::Failure,
@@ -90,6 +90,7 @@ async fn undo(
     }
     if !options.dry_run {
         placement.apply(client).await?;
+        pins::release(client, project).await?;
     }
     let with_notes = |result: String| [vec![result], placement.notes()].concat().join(" ");
     if own.is_none() && local.is_empty() && networks.is_empty() {

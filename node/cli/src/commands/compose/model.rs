@@ -45,6 +45,7 @@ pub(super) struct Project {
 pub(super) struct Service {
     image: String,
     pub(super) container_name: String,
+    pub(super) hostname: String,
     pub(super) depends_on: BTreeMap<String, Dependency>,
     pub(super) use_api_socket: bool,
     pub(super) networks: BTreeMap<String, Option<Attachment>>,
@@ -74,9 +75,11 @@ impl Default for Dependency {
 #[derive(Debug, Deserialize)]
 pub(super) struct Attachment {
     #[serde(default, deserialize_with = "address")]
-    ipv4_address: Option<IpAddr>,
+    pub(super) ipv4_address: Option<IpAddr>,
     #[serde(default, deserialize_with = "address")]
-    ipv6_address: Option<IpAddr>,
+    pub(super) ipv6_address: Option<IpAddr>,
+    #[serde(default)]
+    pub(super) aliases: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -21,6 +21,7 @@ use netnode_api::{
 use super::{
     assignment, docker,
     override_file::{self, Addresses, Owner},
+    pins,
     plan::{Facts, OverrideFile, Plan},
     sources::{Content, Sources, Target, shown},
 };
@@ -33,6 +34,7 @@ const FILE_MODE: u32 = 0o644;
 pub(super) struct Pending {
     owner: Owner,
     services: BTreeSet<String>,
+    has_no_pins: bool,
     /// The file, unless the user only has its text printed.
     target: Option<Target>,
 }
@@ -77,7 +79,9 @@ pub(super) async fn prepare(
             facts.command
         ));
     }
-    Ok(Some(Pending { owner, services, target }))
+    let had_no_pins = facts.projects.own_placement(&project.name).is_some_and(|it| it.has_no_pins);
+    let has_no_pins = request.map_or(had_no_pins, |it| it.no_pins);
+    Ok(Some(Pending { owner, services, has_no_pins, target }))
 }
 
 impl Pending {
@@ -89,15 +93,20 @@ impl Pending {
         plan: &mut Plan,
         is_dry_run: bool,
     ) -> Result<String, Failure> {
-        let Self { owner, services, target } = self;
+        let Self { owner, services, has_no_pins, target } = self;
         let file = target.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
-        let row = Placement { project: owner.project.clone(), services: services.clone(), file };
+        let row = Placement {
+            project: owner.project.clone(),
+            services: services.clone(),
+            file,
+            has_no_pins: *has_no_pins,
+        };
         let previous = facts.projects.own_placement(&owner.project);
+        let pins = pins::Change::new(facts, plan, services, !has_no_pins)?;
+        let addresses = pins.reserve(client, plan, is_dry_run).await?;
         if !is_dry_run && previous != Some(&row) {
             client.store(&owner.host_id, &row).await?;
         }
-        // The stable addresses of `services` are reserved here, before the file asks for them.
-        let addresses = Addresses::new();
         let text = override_file::render(&facts.project, services, owner, &addresses);
         if let Some(Target { path, content, inclusion }) = target {
             let is_changed = content.generated().is_none_or(|it| it.text != text);
@@ -105,6 +114,7 @@ impl Pending {
                 && !is_dry_run
                 && let Err(error) = write(path, &text)
             {
+                pins.revert(client).await?;
                 match previous {
                     Some(previous) => client.store(&owner.host_id, previous).await?,
                     None => client.erase(&owner.host_id, &row).await?,
@@ -118,7 +128,9 @@ impl Pending {
             let (path, inclusion) = (shown(path), inclusion.clone());
             plan.override_file = Some(OverrideFile { path, is_changed, inclusion });
         }
-        // The addresses of all other services are released here, once the file no longer asks for them.
+        if !is_dry_run {
+            pins.commit(client).await?;
+        }
         Ok(text)
     }
 }
@@ -159,7 +171,6 @@ impl<'a> Removal<'a> {
                 ))
             })?;
         }
-        // All stable addresses of the project are released here, even if the row is already gone.
         if let Some(row) = self.row {
             client.erase(&client.status().await?.node, row).await?;
         }
