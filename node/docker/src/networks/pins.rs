@@ -10,10 +10,11 @@ use std::{net::IpAddr, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use ipnet::IpNet;
 use netnode_api::compose::{Pin, shell_word};
+use netnode_lifecycle::stored::StoredNetwork;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    engine::{ContainerSummary, PING_TIMEOUT},
+    engine::{ContainerNetwork, ContainerSummary, PING_TIMEOUT},
     env::Env,
     error::Result,
     labels::names::{compose_project, compose_service, is_one_off},
@@ -74,7 +75,7 @@ fn candidates(
     for container in containers {
         let (kind, networks) = (kind_of(container, pin), &container.network_settings.networks);
         let is_attached = container.is_running()
-            && networks.values().flat_map(|it| it.addresses()).any(|it| pool.contains(&it));
+            && networks.values().flat_map(ContainerNetwork::addresses).any(|it| pool.contains(&it));
         // The list doesn't show a network that is being connected to a running container.
         let may_ask =
             kind == Requester::Service || networks.values().any(|it| it.asks_for(address));
@@ -99,7 +100,7 @@ fn kind_of(ContainerSummary { labels, .. }: &ContainerSummary, pin: &Pin) -> Req
 
 /// Reports the services that are running without their pinned addresses.
 pub(crate) async fn notes(env: &Env, containers: &[ContainerSummary]) -> Result<Vec<Note>> {
-    if !env.state.networks().networks.values().any(|it| it.has_project()) {
+    if !env.state.networks().networks.values().any(StoredNetwork::has_project) {
         return Ok(Vec::new());
     }
     let projects = env.node.projects().await?;

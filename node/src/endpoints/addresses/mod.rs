@@ -101,7 +101,9 @@ impl Addresses {
         request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
-        self.check_pins(network, &request.addresses, request.hand_over)?;
+        if let Some(error) = self.refuse_pins(network, &request.addresses, request.hand_over) {
+            return Err(error);
+        }
         let mut in_use = Vec::new();
         let found = self.probe_candidates(network, listed, request, allocated, &mut in_use).await;
         match found {

@@ -62,23 +62,20 @@ impl Addresses {
         addresses
     }
 
-    /// Fails if a requested address is pinned, unless this host's container runtime asks for one of this host's pins.
-    /// The Docker plugin checks which container it asks for.
-    pub(super) fn check_pins(
+    /// Returns the error for a requested address that is pinned. Only a container runtime may ask for this host's pins,
+    /// and the Docker plugin checks for which container.
+    pub(super) fn refuse_pins(
         &self,
         network: NetworkId,
         requested: &[IpAddr],
         is_runtime: bool,
-    ) -> Result<(), AddressError> {
+    ) -> Option<AddressError> {
         let holders = self.pins.holders.borrow();
-        for address in requested.iter().copied() {
-            if let Some(holder) = holders.get(&(network, address))
-                && !(is_runtime && holder.node == self.env.db.id())
-            {
-                return Err(AddressError::Pinned { address, to: holder.description.clone() });
-            }
-        }
-        Ok(())
+        requested.iter().copied().find_map(|address| {
+            let holder = holders.get(&(network, address))?;
+            let is_allowed = is_runtime && holder.node == self.env.db.id();
+            (!is_allowed).then(|| AddressError::Pinned { address, to: holder.description.clone() })
+        })
     }
 
     /// Rereads the pins whenever they or the networks change, until the node stops.

@@ -79,8 +79,8 @@ pub(super) async fn prepare(
             facts.command
         ));
     }
-    let had_no_pins = facts.projects.own_placement(&project.name).is_some_and(|it| it.has_no_pins);
-    let has_no_pins = request.map_or(had_no_pins, |it| it.no_pins);
+    let was_unpinned = facts.projects.own_placement(&project.name).is_some_and(|it| it.has_no_pins);
+    let has_no_pins = request.map_or(was_unpinned, |it| it.no_pins);
     Ok(Some(Pending { owner, services, has_no_pins, target }))
 }
 
