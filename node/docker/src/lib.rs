@@ -74,6 +74,7 @@ pub use containers::{
     events::FORGOTTEN_AFTER,
     failed_restarts::failed_restarts,
     lookup::{FoundContainer, find_container, running_containers},
+    projects::{ServiceContainer, service_containers},
 };
 pub use engine::DnsSettings;
 use env::Env;

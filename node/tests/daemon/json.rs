@@ -32,7 +32,7 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 /// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
-/// Commands that need Docker: the module `vendor_networks` of the engine tests runs them.
+/// Commands that need Docker: the modules `vendor_networks` and `placement` of the engine tests run them.
 const COMPOSE: [&str; 5] =
     ["compose", "compose allow-copies", "compose place", "compose promote", "compose undo"];
 

@@ -1,4 +1,5 @@
-//! Follows the Docker steps of `docs/getting-started.md`. The `pages` tests in `e2e` run the other steps.
+//! Follows the steps of `docs/getting-started.md` that use `driver: netnode`. The module `placement` and the `pages`
+//! tests in `e2e` run the other steps.
 
 use std::fs;
 
@@ -19,7 +20,7 @@ async fn the_docker_steps_of_the_getting_started_guide_work() {
     else {
         return;
     };
-    let section = PAGE.split("<!-- needs Docker").nth(1).unwrap();
+    let section = PAGE.split("<!-- needs Docker").nth(3).unwrap();
     let mut blocks = section.split("```").skip(1).step_by(2);
     // Remove the `name:` line from the Compose file, as the page instructs users of Compose 1. The command is adjusted
     // in the same way.

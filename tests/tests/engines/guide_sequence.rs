@@ -92,11 +92,11 @@ async fn import_images([a, b]: [&Machine; 2], programs: &str) {
     b.container("home", &["--network=host"], &home).await.unwrap();
 }
 
-/// Follows the tutorial without its optional power cut, which `getting_started` tests.
+/// Follows the tutorial's replicas without the optional power cut, which `getting_started` tests.
 async fn get_started(hosts: [&Machine; 2]) {
     let page = page("getting-started");
-    save(hosts, "tutorial/compose.yml", code_blocks(&page, "yaml")[0]);
-    let steps = page.split("<!-- needs Docker").nth(1).unwrap().split("\n## ");
+    save(hosts, "tutorial/compose.yml", code_blocks(&page, "yaml")[1]);
+    let steps = page.split("<!-- needs Docker").nth(3).unwrap().split("\n## ");
     for block in steps.filter(|step| !step.contains("poweroff")).flat_map(blocks).skip(1) {
         follow_in(hosts, "tutorial", block).await;
     }

@@ -68,6 +68,7 @@ mod move_from_bridge;
 mod names;
 mod netavark;
 mod outside;
+mod placement;
 mod plugin_startup;
 mod podman;
 mod policies;

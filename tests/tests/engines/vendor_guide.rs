@@ -91,8 +91,8 @@ async fn an_unedited_stack_keeps_its_data_while_a_service_moves_to_another_host_
 
 /// Checks that the command refuses a stack on a bridge, and prints the commands of the guide's `block`.
 async fn check_printed_steps(host: &Machine, block: &str) {
-    let refusal = shell_in(host, PROJECT, "! netdbctl compose 2>&1").await.unwrap();
-    let refusal = refusal.replace("SERVICE...", "server db redis agent");
+    let place = "! netdbctl compose place agent db redis server 2>&1";
+    let refusal = shell_in(host, PROJECT, place).await.unwrap();
     let printed = refusal.lines().filter_map(|line| line.strip_prefix("  "));
     assert!(printed.eq(block.lines().filter_map(|line| line.strip_prefix("a# "))), "{refusal}");
 }

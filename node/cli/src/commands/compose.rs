@@ -72,7 +72,8 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         docker: docker::networks()?,
     };
     let services = assignment::choose(&facts, request)?;
-    facts.place_command = services.as_ref().map(|it| assignment::command(it, request));
+    facts.place_command =
+        services.as_ref().map(|it| assignment::command(&facts.project, it, request));
     let mut plan = facts.plan();
     plan.warnings.extend(unread_profiles.iter().map(|profile| {
         let (compose, word) = (&facts.command, shell_word(profile));

@@ -23,6 +23,7 @@ mod listeners;
 mod lookups;
 mod networks;
 mod outcomes;
+mod placement;
 pub(super) mod plugin_warnings;
 mod ports;
 mod projects;

@@ -46,11 +46,16 @@ pub(super) fn choose(
 }
 
 /// The words after `netdbctl compose` that place these services.
-pub(super) fn command(services: &BTreeSet<String>, request: Option<&PlaceServices>) -> String {
+pub(super) fn command(
+    project: &Project,
+    services: &BTreeSet<String>,
+    request: Option<&PlaceServices>,
+) -> String {
     let dropped =
         request.iter().flat_map(|it| &it.drop).map(|it| format!("--drop {}", shell_word(it)));
     let print = request.filter(|it| it.print).map(|_| "--print".to_owned());
-    let all = ["place".to_owned()].into_iter().chain(services.iter().map(|it| shell_word(it)));
+    let known = services.iter().filter(|it| project.services.contains_key(*it));
+    let all = ["place".to_owned()].into_iter().chain(known.map(|it| shell_word(it)));
     all.chain(dropped).chain(print).collect::<Vec<_>>().join(" ")
 }
 

@@ -56,6 +56,12 @@ pub(super) async fn prepare(
     if let Some(request) = request {
         let storage = docker::storage(&project.name)?;
         plan.obstacles.extend(assignment::check_data(facts, &services, request, &storage));
+        let orphans = Vec::from_iter(&storage.services - &services).join(", ");
+        plan.warnings.extend((!orphans.is_empty()).then(|| {
+            format!(
+                "this host still has containers of {orphans}. To remove them, add `--remove-orphans` to `docker compose up`"
+            )
+        }));
     }
     if plan.obstacles.is_empty() {
         let text = override_file::render(project, &services, &owner, &Addresses::new());

@@ -1,9 +1,15 @@
 //! Tests of the decisions of `netdbctl compose`, with projects in the format of `docker compose config`.
 
+mod placing;
+
 use netnode_api::{compose::OnHost, networks::CreateNetwork};
 use serde_json::{Value, from_value, json};
 
-use super::plan::{Action, Facts};
+use super::{
+    model::Project,
+    plan::{Action, Facts},
+    sources::parse,
+};
 use crate::args::compose::Files;
 
 fn facts(services: &Value, mut network: Value) -> Facts {
@@ -193,7 +199,73 @@ fn services_are_grouped_only_by_what_they_really_share() {
         ],
         "host_access": ["shield"],
         "docker_socket": ["monitor", "proxy"],
+        "beside_containers": {},
         "separate": ["db"],
     });
     assert_eq!(json!(facts(&services, json!({})).plan().placement), expected);
+}
+
+#[test]
+fn container_names_tie_services_but_images_and_configuration_files_do_not() {
+    let shared =
+        json!([{ "type": "image", "source": "models/large" }, { "source": "/srv/shop/ca.pem" }]);
+    let socket = json!({ "volumes": [{ "source": "/srv/shop/php.sock" }] });
+    let services = json!({
+        "gluetun": { "container_name": "vpn" },
+        "torrent": { "network_mode": "container:vpn" },
+        "store": {},
+        "sync": { "volumes_from": ["container:shop-store-1:ro"] },
+        "guest": { "pid": "container:gluetun" },
+        "agent": { "use_api_socket": true },
+        "one": { "volumes": shared }, "two": { "volumes": shared },
+        "nginx": socket, "php": socket,
+    });
+    let expected = json!({
+        "together": [
+            { "services": ["nginx", "php"], "reasons": ["volume /srv/shop/php.sock"] },
+            { "services": ["store", "sync"], "reasons": ["volumes_from"] },
+            { "services": ["gluetun", "torrent"], "reasons": ["network_mode"] },
+        ],
+        "host_access": [],
+        "docker_socket": ["agent"],
+        "beside_containers": { "guest": ["gluetun"] },
+        "separate": ["one", "two"],
+    });
+    assert_eq!(json!(facts(&services, json!({})).plan().placement), expected);
+}
+
+#[test]
+fn labels_are_copied_and_keys_without_effect_are_reported() {
+    let network = json!({
+        "internal": true, "ipam": { "driver": "dhcp", "options": { "lease": "1h" } },
+        "labels": { "price": "$$5", "netnode.isolate": "true", "long": "x".repeat(257) },
+    });
+    let new = facts(&shop(), network);
+    let labels = definition(&new).labels;
+    assert_eq!((labels["price"].as_str(), labels.len()), ("$5", 3));
+    let ignored = "the label long, the label netnode.isolate, `ipam.driver: dhcp`, `ipam.options`";
+    assert!(new.plan().warnings[0].contains(ignored), "{:?}", new.plan().warnings);
+    let existing = after_first_run(new, true).plan();
+    assert!(existing.obstacles.is_empty() && existing.warnings[1].contains("labels price"));
+    let many: Value = (0..70).map(|number| (number.to_string(), json!(""))).collect();
+    assert_eq!(definition(&facts(&shop(), json!({ "labels": many }))).labels.len(), 58);
+}
+
+#[test]
+fn a_new_network_without_ipv4_needs_an_ipv6_subnet() {
+    let without = || facts(&shop(), json!({ "internal": true, "enable_ipv4": false }));
+    assert!(obstacle(&without()).contains("`enable_ipv4: false`"));
+    let existing = after_first_run(without(), true).plan();
+    assert!(existing.obstacles.is_empty() && existing.warnings[0].contains("enable_ipv4"));
+    let ipam = json!({ "config": [{ "subnet": "fd00::/64" }] });
+    let with = facts(&shop(), json!({ "enable_ipv4": false, "enable_ipv6": true, "ipam": ipam }));
+    assert_eq!(definition(&with).subnets, ["fd00::/64"]);
+}
+
+#[test]
+fn an_invalid_subnet_is_named_without_a_position_in_the_json() {
+    let project =
+        json!({ "networks": { "default": { "ipam": { "config": [{ "subnet": "10.1.0.0" }] } } } });
+    let error = parse::<Project>(&project.to_string()).unwrap_err().to_string();
+    assert!(error.contains("\"10.1.0.0\" is not a subnet") && !error.contains("column"), "{error}");
 }

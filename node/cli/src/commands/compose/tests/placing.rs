@@ -1,0 +1,255 @@
+//! Tests of the decisions of `netdbctl compose place`, and of its override file.
+
+use std::{collections::BTreeSet, fs};
+
+use netnode_api::compose::{Instance, OnHost, Placement};
+use serde_json::{Value, from_value, json};
+
+use crate::{
+    args::compose::{Files, PlaceServices},
+    commands::compose::{
+        assignment,
+        docker::Storage,
+        override_file::{Addresses, Generated, Owner, render},
+        place::Removal,
+        plan::{Facts, Plan},
+        sources::{Content, Sources, Target},
+    },
+};
+
+const PATH: &str = "/srv/shop/compose.override.yml";
+
+fn names<T: FromIterator<String>>(text: &str) -> T {
+    text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn owner(project: &str, host: &str) -> Owner {
+    Owner { project: project.into(), host: host.into(), host_id: format!("id-{host}") }
+}
+
+/// The view of host b, with each host's placed services.
+fn shop(placed: &[(&str, &str)]) -> Facts {
+    let project = json!({
+        "name": "shop", "volumes": { "data": { "name": "shop_data" } },
+        "services": {
+            "db": { "volumes": [{ "source": "data" }], "environment": { "PASSWORD": "hunter2" } },
+            "backup": { "volumes": [{ "source": "data", "read_only": true }] },
+            "cache": {},
+            "files": { "volumes": [{ "source": "/srv/shop/files" }] },
+            "web": { "depends_on": { "db": {}, "cache": { "condition": "service_healthy", "restart": true } } },
+        },
+    });
+    let mut facts = Facts {
+        project: from_value(project).unwrap(),
+        command: "compose".into(),
+        ..Facts::default()
+    };
+    for (host, services) in placed {
+        let record =
+            Placement { project: "shop".into(), services: names(services), file: PATH.into() };
+        facts.projects.placements.push(OnHost {
+            host: (*host).into(),
+            is_self: *host == "b",
+            record,
+            ..OnHost::default()
+        });
+    }
+    facts
+}
+
+fn request(services: &str, drop: &str) -> PlaceServices {
+    PlaceServices { services: names(services), drop: names(drop), ..PlaceServices::default() }
+}
+
+fn text(owner: &Owner) -> String {
+    render(&shop(&[]).project, &names("web"), owner, &Addresses::new())
+}
+
+fn messages(plan: Plan) -> (String, String) {
+    (plan.obstacles.into_iter().collect(), plan.warnings.concat())
+}
+
+#[test]
+fn the_file_removes_other_services_and_keeps_local_dependencies_and_addresses() {
+    let addresses = from_value(json!({ "cache": { "default": ["10.0.0.9", "fd00::9"] } })).unwrap();
+    let text = render(&shop(&[]).project, &names("web cache"), &owner("shop", "b"), &addresses);
+    let expected = r#"services:
+  "backup": !reset null
+  "cache":
+    networks:
+      "default":
+        ipv4_address: "10.0.0.9"
+        ipv6_address: "fd00::9"
+  "db": !reset null
+  "files": !reset null
+  "web":
+    depends_on: !override
+      "cache": { condition: "service_healthy", required: true, restart: true }
+"#;
+    assert!(text.ends_with(expected) && !text.contains("hunter2"), "{text}");
+    let all = names("backup cache db files web");
+    let nothing = render(&shop(&[]).project, &all, &owner("shop", "b"), &Addresses::new());
+    assert!(nothing.ends_with("\nservices: {}\n"), "{nothing}");
+}
+
+#[test]
+fn unusual_names_stay_on_their_line() {
+    let project = from_value(json!({ "services": { "a\"\n\u{2028}\\": {} } })).unwrap();
+    let text = render(&project, &BTreeSet::new(), &owner("shop", "b\nx: y"), &Addresses::new());
+    assert_eq!(
+        text.lines().nth(3),
+        Some(r#"  "a\U00000022\U0000000a\U00002028\U0000005c": !reset null"#)
+    );
+    assert!(text.is_ascii() && !Generated::parse(&text).unwrap().is_edited);
+}
+
+#[test]
+fn an_edit_is_detected_but_other_line_endings_are_not_an_edit() {
+    let text = text(&owner("shop", "b"));
+    let parsed = Generated::parse(&text.replace('\n', "\r\n")).unwrap();
+    assert_eq!((parsed.owner, parsed.is_edited), (owner("shop", "b"), false));
+    for edited in [format!("name: x\n{text}"), format!("{text}name: x\n"), text.replace("db", "x")]
+    {
+        assert!(Generated::parse(&edited).unwrap().is_edited, "{edited}");
+    }
+    assert_eq!(Generated::parse("services: {}\n"), None);
+}
+
+#[test]
+fn named_services_replace_the_placement_and_drop_alone_shortens_it() {
+    let choose = |placed, services, drop| {
+        assignment::choose(&shop(placed), Some(&request(services, drop)))
+            .map_err(|it| it.to_string())
+    };
+    let placed = &[("a", "files"), ("b", "cache removed web")][..];
+    assert_eq!(choose(placed, "db", ""), Ok(Some(names("db"))));
+    assert_eq!(choose(placed, "", "cache"), Ok(Some(names("web"))));
+    assert!(choose(placed, "bd", "").unwrap_err().contains("no service bd"));
+    assert!(choose(placed, "db", "db").unwrap_err().contains("both"));
+    assert!(choose(&placed[..1], "", "").unwrap_err().contains("name the services"));
+    assert_eq!(assignment::choose(&shop(&placed[..1]), None).unwrap(), None);
+}
+
+#[test]
+fn a_divided_group_is_refused_and_data_on_two_hosts_is_a_warning() {
+    let check = |local| {
+        let facts = shop(&[("a", "backup db web")]);
+        let mut plan = facts.plan();
+        assignment::check_services(&facts, &names(local), &mut plan);
+        messages(plan)
+    };
+    assert_eq!(check("web"), (String::new(), String::new()));
+    assert!(check("backup").0.starts_with("backup must share a host with db (volume data)"));
+    assert!(check("backup db").1.contains("db is also placed on a"));
+    assert!(check("web removed").1.contains("no longer has service removed"));
+}
+
+#[test]
+fn a_service_with_data_on_this_host_leaves_only_with_drop() {
+    let refused = |facts: &Facts, storage: &Storage, drop| -> Vec<String> {
+        let all = assignment::check_data(facts, &names("web"), &request("web", drop), storage);
+        all.iter().map(|it| it.split(' ').nth(1).unwrap().to_owned()).collect()
+    };
+    let (mut facts, empty) = (shop(&[]), Storage::default());
+    assert_eq!(refused(&facts, &empty, ""), [""; 0]);
+    let after_down = Storage { volumes: names("shop_data"), ..Storage::default() };
+    assert_eq!(refused(&facts, &after_down, ""), ["db"]);
+    let running = Storage {
+        services: names("backup cache db files"),
+        with_anonymous_volume: names("cache"),
+        ..after_down
+    };
+    assert_eq!(refused(&facts, &running, ""), ["cache", "db", "files"]);
+    assert_eq!(refused(&facts, &running, "db cache"), ["files"]);
+    assert_eq!(refused(&shop(&[("b", "web files")]), &running, ""), ["files"]);
+    let record =
+        Instance { project: "shop".into(), service: "files".into(), ..Instance::default() };
+    facts.projects.instances.push(OnHost { is_self: true, record, ..OnHost::default() });
+    assert_eq!(refused(&facts, &empty, ""), ["files"]);
+}
+
+#[test]
+fn a_copied_file_is_replaced_only_if_this_host_has_a_placement() {
+    let check = |text: &str, is_placed: bool, own: &str| {
+        let facts = Facts { place_command: is_placed.then(String::new), ..shop(&[("b", "web")]) };
+        let content = Generated::parse(text).map_or(Content::Foreign, Content::Generated);
+        let (target, mut plan) =
+            (Target { path: PATH.into(), content, inclusion: None }, Plan::default());
+        assignment::check_file(&facts, &target, &owner(own, "b"), &mut plan);
+        messages(plan)
+    };
+    let (own, copied) = (text(&owner("shop", "b")), text(&owner("shop", "a")));
+    assert_eq!(check(&own, true, "shop"), (String::new(), String::new()));
+    assert!(check(&copied, false, "shop").0.contains("was copied from host a"));
+    let (obstacles, warnings) = check(&copied, true, "shop");
+    assert!(obstacles.is_empty() && warnings.contains("was copied from host a"));
+    assert!(check(&own, false, "shop").0.contains("earlier placement"));
+    assert!(check(&own, true, "blog").0.contains("places the services of project shop"));
+    assert!(check(&format!("{own}#\n"), true, "shop").0.contains("was edited"));
+    assert!(check("services: {}", true, "shop").0.contains("did not write"));
+}
+
+#[test]
+fn each_service_is_listed_with_its_hosts_once_any_host_has_a_placement() {
+    let hosts = |placed, local: Option<&str>| -> Value {
+        json!(assignment::hosts(&shop(placed), local.map(names).as_ref(), &owner("shop", "b")))
+    };
+    assert_eq!(hosts(&[], None), json!({}));
+    let expected =
+        json!({ "backup": [], "cache": [], "db": ["a"], "files": [], "web": ["a", "b"] });
+    assert_eq!(hosts(&[("a", "db web"), ("b", "cache")], Some("web")), expected);
+}
+
+#[test]
+fn an_older_compose_and_a_wrong_result_are_refused() {
+    for version in ["2.26.1-4\n", "v2.40.3", "5.0.0", "dev"] {
+        assert_eq!(assignment::check_version(version), Ok(()));
+    }
+    for version in ["2.20.3", "v2.3.3", "1.29.2"] {
+        assert!(assignment::check_version(version).unwrap_err().contains("2.26 or later"));
+    }
+    let merged = from_value(json!({ "services": { "web": {}, "db": {} } })).unwrap();
+    let result = |local| assignment::check_result(&shop(&[]).project, &names(local), &merged);
+    assert_eq!(result("db web removed"), Ok(()));
+    assert!(result("web").unwrap_err().contains("to db,"));
+}
+
+#[test]
+fn explicit_files_must_end_with_the_override_file_even_before_it_exists() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().canonicalize().unwrap().join(name);
+    fs::write(path("prod.yml"), "").unwrap();
+    let target = |files: &[&str]| {
+        let file = files.iter().map(|it| path(it).display().to_string()).collect();
+        Sources::find(&Files { file, ..Files::default() }).unwrap().target("shop")
+    };
+    let own = "compose.netnode-shop.yml";
+    for (files, is_read) in
+        [(&["prod.yml"][..], false), (&["prod.yml", own], true), (&[own, "prod.yml"], false)]
+    {
+        let found = target(files);
+        assert_eq!((found.path, found.inclusion.is_none()), (path(own), is_read), "{files:?}");
+    }
+    let step = target(&["prod.yml"]).inclusion.unwrap();
+    assert!(step.ends_with(&format!("prod.yml -f {} up -d", path(own).display())), "{step}");
+}
+
+#[test]
+fn undo_removes_only_the_unedited_files_of_its_project() {
+    let directory = tempfile::tempdir().unwrap();
+    let own = text(&owner("shop", "a"));
+    let files = [
+        ("own", own.clone()),
+        ("edited", own + "#\n"),
+        ("other", text(&owner("blog", "b"))),
+        ("foreign", String::new()),
+    ];
+    let paths = files.map(|(name, text)| {
+        fs::write(directory.path().join(name), text).unwrap();
+        directory.path().join(name)
+    });
+    let notes = Removal::new("shop", &shop(&[]).projects, paths.into()).notes();
+    let [removed, kept] = &notes[..] else { panic!("{notes:?}") };
+    assert!(removed.starts_with("Removed") && removed.contains("/own,"), "{removed}");
+    assert!(kept.starts_with("Kept") && kept.contains("/edited,"), "{kept}");
+}
