@@ -209,7 +209,7 @@ fn print_plan(io: &mut Io<'_>, plan: &Plan, is_dry_run: bool) -> Result<(), Fail
         print(io, &format!("Must share a host: {} ({})", services.join(" "), group.summary()))?;
     }
     for (service, containers) in &plan.placement.beside_containers {
-        let containers = Vec::from_iter(containers.iter().map(String::as_str)).join(", ");
+        let containers = assignment::words(containers);
         print(
             io,
             &format!(
@@ -244,7 +244,7 @@ fn print_hosts(
         let width = plan.hosts.keys().map(String::len).chain(["SERVICE".len()]).max().unwrap_or(0);
         writeln!(io.out, "\n{:width$}  HOST", "SERVICE")?;
         for (service, hosts) in &plan.hosts {
-            let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
+            let hosts = assignment::words(hosts);
             print(
                 io,
                 &format!("{service:width$}  {}", if hosts.is_empty() { "nowhere" } else { &hosts }),

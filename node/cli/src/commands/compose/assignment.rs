@@ -234,6 +234,6 @@ pub(super) fn check_result(
     ))
 }
 
-fn words<'a>(all: impl IntoIterator<Item = &'a String>) -> String {
+pub(super) fn words<'a>(all: impl IntoIterator<Item = &'a String>) -> String {
     all.into_iter().map(String::as_str).collect::<Vec<_>>().join(", ")
 }

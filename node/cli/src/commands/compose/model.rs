@@ -108,7 +108,7 @@ pub(super) struct Resource {
 #[serde(default)]
 struct Ipam {
     driver: String,
-    options: BTreeMap<String, IgnoredAny>,
+    options: BTreeMap<String, serde_json::Value>,
     config: Vec<Pool>,
 }
 

@@ -197,7 +197,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_added_extension(format!("{}.new", process::id()));
     // Root writes to a user's directory here, so an existing file or link must not be opened.
     let mut file = File::create_new(&temporary)?;
-    let mut fill = || {
+    let mut complete = || {
         let owner = directory.metadata()?;
         // Only root can change the owner, and some file systems have neither owners nor modes.
         let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
@@ -206,7 +206,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    if let Err(error) = fill() {
+    if let Err(error) = complete() {
         // The first error is the cause.
         let _ = fs::remove_file(&temporary);
         return Err(error);

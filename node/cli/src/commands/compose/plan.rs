@@ -332,7 +332,7 @@ fn check_keys(
         plan.warnings.push(format!(
             "network {name} lacks the file's labels {}, because labels are set only when a network is created. If you \
              need them, run `netdbctl compose undo` on all hosts, and start again",
-            Vec::from_iter(labels.into_keys()).join(", ")
+            labels.into_keys().collect::<Vec<_>>().join(", ")
         ));
     }
     if network.gets_unwanted_ipv4(wanted) {
