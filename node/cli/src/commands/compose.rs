@@ -73,7 +73,8 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         docker: docker::networks()?,
     };
     let services = assignment::choose(&facts, request)?;
-    facts.place_command = services.as_ref().map(|it| assignment::command(it, request));
+    facts.place_command =
+        services.as_ref().map(|it| assignment::command(&facts.project, it, request));
     let mut plan = facts.plan();
     plan.warnings.extend(unread_profiles.iter().map(|profile| {
         let (compose, word) = (&facts.command, shell_word(profile));
@@ -209,7 +210,7 @@ fn print_plan(io: &mut Io<'_>, plan: &Plan, is_dry_run: bool) -> Result<(), Fail
         print(io, &format!("Must share a host: {} ({})", services.join(" "), group.summary()))?;
     }
     for (service, containers) in &plan.placement.beside_containers {
-        let containers = Vec::from_iter(containers.iter().map(String::as_str)).join(", ");
+        let containers = assignment::words(containers);
         print(
             io,
             &format!(
@@ -244,7 +245,7 @@ fn print_hosts(
         let width = plan.hosts.keys().map(String::len).chain(["SERVICE".len()]).max().unwrap_or(0);
         writeln!(io.out, "\n{:width$}  HOST", "SERVICE")?;
         for (service, hosts) in &plan.hosts {
-            let hosts = Vec::from_iter(hosts.iter().map(String::as_str)).join(", ");
+            let hosts = assignment::words(hosts);
             print(
                 io,
                 &format!("{service:width$}  {}", if hosts.is_empty() { "nowhere" } else { &hosts }),

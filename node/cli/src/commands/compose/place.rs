@@ -58,6 +58,12 @@ pub(super) async fn prepare(
     if let Some(request) = request {
         let storage = docker::storage(&project.name)?;
         plan.obstacles.extend(assignment::check_data(facts, &services, request, &storage));
+        let orphans = Vec::from_iter(&storage.services - &services).join(", ");
+        plan.warnings.extend((!orphans.is_empty()).then(|| {
+            format!(
+                "this host still has containers of {orphans}. To remove them, add `--remove-orphans` to `docker compose up`"
+            )
+        }));
     }
     if plan.obstacles.is_empty() {
         let text = override_file::render(project, &services, &owner, &Addresses::new());
@@ -202,7 +208,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_added_extension(format!("{}.new", process::id()));
     // Root writes to a user's directory here, so an existing file or link must not be opened.
     let mut file = File::create_new(&temporary)?;
-    let mut fill = || {
+    let mut complete = || {
         let owner = directory.metadata()?;
         // Only root can change the owner, and some file systems have neither owners nor modes.
         let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
@@ -211,7 +217,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    if let Err(error) = fill() {
+    if let Err(error) = complete() {
         // The first error is the cause.
         let _ = fs::remove_file(&temporary);
         return Err(error);
