@@ -96,7 +96,7 @@ impl Addresses {
             let has_pins = !self.pins.holders.borrow().is_empty();
             tokio::select! {
                 event = changes.next() => drop(event.ok_or(Stopped)?),
-                changed = catalog.changed(), if has_pins => changed.map_err(|_| Stopped)?,
+                result = catalog.changed(), if has_pins => result.map_err(|_| Stopped)?,
                 () = sleep(REREAD_INTERVAL), if has_pins => {}
             }
             while changes.next().now_or_never().flatten().is_some() {}
