@@ -59,7 +59,7 @@ impl Endpoints {
         let (locals, quarantined) =
             store.load().map(|(all, quarantined)| (Arc::new(all), quarantined))?;
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;
-        let history = store.history.subscribe();
+        let (history, releases) = (store.history.subscribe(), store.releases.subscribe());
         let stored = StoredEndpoints::new(store, &locals, quarantined.clone(), scopes);
         let planning =
             planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
@@ -71,7 +71,7 @@ impl Endpoints {
             services: services.clone(),
             planning: planning.clone(),
         };
-        let addresses = Addresses::new(&env, history);
+        let addresses = Addresses::new(&env, history, releases);
         let sandboxes = SandboxHandles::new(held.clone(), &planning);
         let endpoints = Self {
             db: db.clone(),
@@ -79,6 +79,7 @@ impl Endpoints {
             rows: RowPublisher::new(&env, scopes, &gate, further.clone()),
             gateway: Gateway::new(&env, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
+            pinning: Arc::default(),
             host_access: HostAccess::new(&settings.host_access),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
@@ -143,6 +144,9 @@ impl Endpoints {
         tasks::stateless("the endpoint mover", self, Self::follow_moves);
         tasks::stateless("the reader of missed moves", self, Self::follow_recorded_moves);
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
+        tasks::stateless("the announcer of released addresses", self, Self::announce_releases);
+        tasks::stateless("the search for stale connections", self, Self::find_stale_connections);
+        tasks::stateless("the reader of pins", &self.addresses, Addresses::follow_pins);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);
         tasks::stateless("the drain timer", self, backends::end_drains);

@@ -21,7 +21,7 @@ mod space_name;
 mod task;
 mod transfer;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use netdb::{ClusterId, NetDb, NodeId, Stopped};
 pub(crate) use netnode_plan::numbers::allocator::{Role, Source, Takeover};
@@ -171,6 +171,23 @@ impl Ipam {
         self.allocate_with(id, move |ring| ring.request_for_previous(previous)).await
     }
 
+    /// Allocates a number that this node has pinned, or any number if an endpoint already has it.
+    pub(crate) async fn allocate_pin(&self, id: SpaceId, pin: u128) -> Result<u128, AllocateError> {
+        let (reply, response) = oneshot::channel();
+        self.send(move |task| {
+            // Release the number if the caller was cancelled.
+            if reply.send(task.allocator.claim_pin(task.now(), id, pin)) == Err(true) {
+                task.allocator.release(task.now(), id, pin);
+            }
+        })
+        .await?;
+        if response.await.map_err(|_| Stopped)? {
+            Ok(pin)
+        } else {
+            self.allocate(id, Requested::Any).await
+        }
+    }
+
     async fn allocate_with(
         &self,
         id: SpaceId,
@@ -203,9 +220,29 @@ impl Ipam {
             .await
     }
 
+    /// Returns the values of the numbers that are unused and in this node's ranges.
+    pub(crate) async fn select_vacant<T: Ord + Send + 'static>(
+        &self,
+        numbers: Vec<((SpaceId, u128), T)>,
+    ) -> Result<BTreeSet<T>, Stopped> {
+        self.ask(move |task| {
+            let is_vacant = |(id, n)| task.allocator.ring(id).is_some_and(|it| it.is_vacant(n));
+            numbers.into_iter().filter(|it| is_vacant(it.0)).map(|it| it.1).collect()
+        })
+        .await
+    }
+
     /// Marks numbers as in use on this node, after a restart or when an endpoint has moved here.
     pub(crate) async fn mark_in_use(&self, id: SpaceId, numbers: Vec<u128>) -> Result<(), Stopped> {
         self.send(move |task| task.allocator.keep(task.now(), id, numbers)).await
+    }
+
+    /// Restores the releases from before a restart, the oldest first, so that unused addresses are allocated first.
+    pub(crate) async fn restore_released(
+        &self,
+        numbers: Vec<(SpaceId, u128)>,
+    ) -> Result<(), Stopped> {
+        self.send(move |task| task.allocator.restore_released(task.now(), numbers)).await
     }
 
     /// Keeps an explicitly requested number, such as a static address, reserved for this node even after it is

@@ -41,6 +41,7 @@ macro_rules! on_old_and_new_docker {
 mod beside;
 mod cni;
 mod compose_names;
+mod compose_pins;
 mod compose_services;
 mod data_names;
 mod differential;
@@ -69,6 +70,7 @@ mod move_from_bridge;
 mod names;
 mod netavark;
 mod outside;
+mod placement;
 mod plugin_startup;
 mod podman;
 mod policies;

@@ -5,6 +5,7 @@
 //! the same subnet.
 
 mod conflicts;
+mod pins;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,29 +16,28 @@ use std::{
 
 use ipnet::IpNet;
 use netdb::Stopped;
+use netnode_api::compose::PROJECT_LABEL;
 use netnode_kernel::holders;
 use netnode_plan::{
     host::planner::{Local, Locals},
     numbers::{
+        releases::{Release, Releases},
         ring::{self, Refusal},
         spaces::SpaceId,
     },
-    records::{EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
+    records::{Driver, EndpointId, LinkName, Mac, NetworkId, address_in, number_in},
     tables::catalog::Listed,
 };
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::watch;
 
 use conflicts::Reports;
+use pins::Pins;
 
 use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
-    cluster::members,
-    dataplane::planning::{
-        Command, Edit,
-        history::{History, reuses_addresses},
-        store::QuarantinedAddress,
-    },
+    cluster::{clock::local_time_s, members},
+    dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
     ipam::AllocateError,
     networks::SpaceName,
     runtime::tasks,
@@ -51,12 +51,24 @@ const MAX_PROBE_ATTEMPTS: usize = 8;
 pub(crate) struct Addresses {
     env: Env,
     history: watch::Receiver<History>,
+    releases: watch::Receiver<Releases>,
     reports: Reports,
+    pins: Pins,
 }
 
 impl Addresses {
-    pub(super) fn new(env: &Env, history: watch::Receiver<History>) -> Arc<Self> {
-        Arc::new(Self { env: env.clone(), history, reports: Reports::default() })
+    pub(super) fn new(
+        env: &Env,
+        history: watch::Receiver<History>,
+        releases: watch::Receiver<Releases>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            env: env.clone(),
+            history,
+            releases,
+            reports: Reports::default(),
+            pins: Pins::default(),
+        })
     }
 
     /// Registers the addresses from before the restart with the allocator.
@@ -65,6 +77,10 @@ impl Addresses {
         locals: &Locals,
         quarantined: &[QuarantinedAddress],
     ) -> Result<(), Stopped> {
+        self.read_pins().await?;
+        let released: Vec<_> = self.releases.borrow().addresses().collect();
+        let released = released.into_iter().flat_map(|(on, at)| self.numbers([(on, at.into())]));
+        self.env.networks.ipam().restore_released(released.collect()).await?;
         let in_use = locals.values().flat_map(Local::all_addresses);
         // Addresses that were released just before the restart must stay quarantined.
         let quarantined: Vec<_> =
@@ -85,6 +101,9 @@ impl Addresses {
         request: &AttachRequest,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
+        if let Some(error) = self.refuse_pins(network, &request.addresses, request.hand_over) {
+            return Err(error);
+        }
         let mut in_use = Vec::new();
         let found = self.probe_candidates(network, listed, request, allocated, &mut in_use).await;
         match found {
@@ -100,6 +119,18 @@ impl Addresses {
         self.history.borrow().addresses_of(network, &request.name)
     }
 
+    /// The addresses for a container that Docker has not identified, if it is probably restarting.
+    fn reusable(&self, network: NetworkId) -> Vec<IpAddr> {
+        let locals = self.env.planning.locals();
+        let fixed: BTreeSet<_> = self.history.borrow().fixed().collect();
+        let is_taken = |at| {
+            fixed.contains(&(network, at))
+                || self.pinned_by(network, at).is_some()
+                || locals.values().any(|it| it.network == network && it.has_address(at))
+        };
+        self.releases.borrow().reusable(network, local_time_s(), is_taken).to_vec()
+    }
+
     async fn probe_candidates(
         &self,
         network: NetworkId,
@@ -108,13 +139,14 @@ impl Addresses {
         allocated: &mut Vec<(NetworkId, IpNet)>,
         in_use: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<Vec<IpNet>, AddressError> {
-        let previous =
-            if request.hand_over && request.addresses.is_empty() && reuses_addresses(listed) {
-                let locals = self.env.planning.locals();
-                self.history.borrow().last_released(network, &locals)
-            } else {
-                self.previous(network, request)
-            };
+        // On the networks of `netdbctl compose`, names lead to containers, and proxies such as nginx resolve a name
+        // only once. A container that restarts should therefore keep its address.
+        let has_project = listed.record.options.labels.contains_key(PROJECT_LABEL);
+        let previous = if request.hand_over && request.addresses.is_empty() && has_project {
+            self.reusable(network)
+        } else {
+            self.previous(network, request)
+        };
         let mut tries = 0;
         loop {
             tries += 1;
@@ -139,7 +171,7 @@ impl Addresses {
     }
 
     /// Allocates one address in each subnet, and appends it to `allocated`. Uses the requested address if there
-    /// is one, and otherwise prefers the endpoint's previous address.
+    /// is one, and otherwise prefers the endpoint's previous address. A pin of this host is only a preference.
     pub(super) async fn allocate(
         &self,
         network: NetworkId,
@@ -175,7 +207,10 @@ impl Addresses {
                 }
             };
             let space = SpaceId::Subnet(network, index);
+            let is_pin =
+                requested.and_then(|at| self.pinned_by(network, at)) == Some(self.env.db.id());
             let result = match (number, previous) {
+                (Some(number), _) if is_pin => ipam.allocate_pin(space, number).await,
                 (Some(number), _) => ipam.allocate(space, ring::Requested::Exact(number)).await,
                 (None, Some(previous)) => ipam.allocate_preferring(space, previous).await,
                 (None, None) => ipam.allocate(space, ring::Requested::Any).await,
@@ -265,6 +300,26 @@ impl Addresses {
             // An error means that the node is stopping.
             let _ = addresses.release(freed).await;
         });
+    }
+
+    /// The addresses on overlays that this host has released in the last `period_s` seconds. On other networks, a device
+    /// that netnode doesn't know may have taken the address.
+    pub(super) fn released_within(&self, period_s: u64) -> Vec<(NetworkId, IpAddr)> {
+        let (catalog, releases) = (self.env.networks.catalog(), self.releases.borrow());
+        let is_overlay = |on| catalog.get(on).is_some_and(|it| it.record.driver == Driver::Overlay);
+        let recent = releases.within(local_time_s(), period_s);
+        recent.filter(|it| is_overlay(it.network)).flat_map(Release::on_network).collect()
+    }
+
+    /// Selects the addresses that are unused and in this host's ranges. That excludes an endpoint that has moved away.
+    pub(super) async fn vacant(
+        &self,
+        addresses: Vec<(NetworkId, IpAddr)>,
+    ) -> Result<BTreeSet<(NetworkId, IpAddr)>, Stopped> {
+        let numbers = addresses.into_iter().filter_map(|(network, address)| {
+            Some((self.numbers([(network, address.into())]).pop_first()?, (network, address)))
+        });
+        self.env.networks.ipam().select_vacant(numbers.collect()).await
     }
 
     /// Returns the addresses that this host uses from ranges that other hosts own.

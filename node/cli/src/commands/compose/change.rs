@@ -15,9 +15,9 @@ use netnode_lifecycle::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, docker};
+use super::{POLL_INTERVAL, docker, pins, place::Removal, sources::Sources};
 use crate::{
-    args::compose::{Compose, ComposeCommand},
+    args::compose::{Compose, ComposeChange},
     failure::Failure,
 };
 
@@ -28,19 +28,24 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(
     client: &Client,
     options: &Compose,
-    change: &ComposeCommand,
+    change: &ComposeChange,
     projects: &Projects,
 ) -> Result<String, Failure> {
     let project = match &options.files.project_name {
         Some(name) => name.clone(),
-        None => options.files.read()?.0.name,
+        None => Sources::find(&options.files)?.read(None)?.0.name,
     };
     let (command, service, hosts) = match change {
-        ComposeCommand::Promote { service } => (Command::Promote, service, "this host only"),
-        ComposeCommand::AllowCopies { service } => {
+        ComposeChange::Promote { service } => (Command::Promote, service, "this host only"),
+        ComposeChange::AllowCopies { service } => {
             (Command::AllowCopies, service, "all hosts that run it")
         }
-        ComposeCommand::Undo => return undo(client, options, &project, projects).await,
+        ComposeChange::Undo => {
+            // With `-p`, the command also works outside the project's directory.
+            let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
+            let placement = Removal::new(&project, projects, candidates.unwrap_or_default());
+            return undo(client, options, (&project, &placement), projects).await;
+        }
     };
     let writes = decide(client, command, (&project, service)).await?;
     for write in writes.into_iter().filter(|_| !options.dry_run) {
@@ -73,7 +78,7 @@ async fn decide(
 async fn undo(
     client: &Client,
     options: &Compose,
-    project: &str,
+    (project, placement): (&str, &Removal<'_>),
     projects: &Projects,
 ) -> Result<String, Failure> {
     let (own, in_docker) = (projects.own(project), docker::networks()?);
@@ -101,8 +106,14 @@ async fn undo(
             )));
         }
     }
+    if !options.dry_run {
+        placement.apply(client).await?;
+        pins::release(client, project).await?;
+    }
+    let with_notes = |result: String| [vec![result], placement.notes()].concat().join(" ");
     if own.is_none() && local.is_empty() && networks.is_empty() {
-        return Ok(format!("This host takes no part in project {project}."));
+        let time = if placement.is_empty() { "" } else { " any more" };
+        return Ok(with_notes(format!("This host takes no part in project {project}{time}.")));
     }
     if !options.dry_run {
         if let Some(own) = own {
@@ -124,11 +135,11 @@ async fn undo(
             }
         }
     }
-    Ok(format!(
+    Ok(with_notes(format!(
         "Removed the networks of project {project} from this host{}. To start its containers again, add \
          `--force-recreate` to `docker compose up`.",
         if networks.is_empty() { "" } else { " and from the cluster" }
-    ))
+    )))
 }
 
 async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), ClientError> {

@@ -40,6 +40,11 @@ impl Ring {
         })
     }
 
+    /// Whether this node has allocated a number.
+    pub fn is_allocated(&self, number: u128) -> bool {
+        self.ledger.numbers().is_allocated(number)
+    }
+
     /// Whether a number is in use on this node but outside this node's ranges.
     pub fn is_borrowed(&self, number: u128) -> bool {
         self.ledger.numbers().is_allocated(number)
@@ -59,6 +64,14 @@ impl Ring {
             && self.ledger.user_of(n).is_none()
             && !self.ledger.space().reserved().contains(&n);
         if is_free { Requested::Exact(n) } else { Requested::Any }
+    }
+
+    /// Whether this node holds a number, has not allocated it, and knows of no other node that uses it.
+    pub fn is_vacant(&self, n: u128) -> bool {
+        let (me, numbers) = (self.ledger.me(), self.ledger.numbers());
+        self.holder_of(n) == Some(me)
+            && !numbers.is_allocated(n)
+            && numbers.user(n).is_none_or(|user| user == me)
     }
 
     /// Whether a request may have to wait for a holder that is restarting or suspected. A caller that has a choice can try
