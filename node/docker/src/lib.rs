@@ -61,7 +61,7 @@ use std::{
     future::ready,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -142,6 +142,7 @@ pub async fn run(config: Config) -> Infallible {
     config.notes.clear();
     let socket = bind_with_retry(&config.plugin).await;
     let plugin = Arc::new(Plugin::new(&config));
+    plugin.env.state.record_upgrade(SystemTime::now());
     let descriptions = config.state.with_file_name(StateEntry::DockerContainers.name());
     config.inventory.load(&descriptions);
     // Cancel in-flight requests when `run` ends. Otherwise they could overwrite the state file after the plugin has

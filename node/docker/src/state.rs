@@ -5,6 +5,7 @@ use std::{
     fs,
     path::Path,
     sync::Mutex,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use netnode_api::values::Driver;
@@ -32,6 +33,10 @@ pub(crate) struct StoredState {
     /// The containers that must be connected to a network again.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) reattachments: Vec<Reattachment>,
+    /// When this host was upgraded from release 0.4.0 or earlier, in microseconds since the Unix epoch. It is 0 on a
+    /// host that has never run such a release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    upgraded_at_us: Option<u64>,
 }
 
 /// A container that release 0.3 has disconnected from a Docker network, and has not connected again.
@@ -105,6 +110,26 @@ impl State {
     /// Whether the Docker network with this ID is a netnode overlay.
     pub(crate) fn is_overlay(&self, id: &str) -> bool {
         self.network(id).is_some_and(|known| known.settings.driver() == Some(Driver::Overlay))
+    }
+
+    /// Records the time of the upgrade if an older release has written the file.
+    pub(crate) fn record_upgrade(&self, now: SystemTime) {
+        let mut content = lock(&self.content);
+        if content.stored == StoredState::default() {
+            // A new host has nothing to save yet, so the value is written with the first change.
+            (content.stored.upgraded_at_us, content.saved.upgraded_at_us) = (Some(0), Some(0));
+        } else if content.stored.upgraded_at_us.is_none() {
+            let now_us = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+            content.stored.upgraded_at_us = Some(now_us.try_into().unwrap_or(u64::MAX));
+            if let Err(error) = self.save(&mut content) {
+                tracing::warn!(%error, "failed to record the time of the upgrade");
+            }
+        }
+    }
+
+    pub(crate) fn upgraded_at(&self) -> SystemTime {
+        let since = Duration::from_micros(lock(&self.content).stored.upgraded_at_us.unwrap_or(0));
+        UNIX_EPOCH.checked_add(since).unwrap_or(UNIX_EPOCH)
     }
 
     pub(crate) fn stop(&self, container: &str) -> Option<StopPeriod> {
@@ -195,6 +220,21 @@ mod tests {
         fs::rename(&moved, &state_dir).unwrap();
         link().unwrap();
         assert_eq!(State::load(&state_dir.join("docker.json")).snapshot(), state.snapshot());
+    }
+
+    #[test]
+    fn only_the_first_start_on_the_state_of_an_older_release_counts_as_the_upgrade() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("docker.json");
+        let start = |at_s| {
+            let state = State::load(&path);
+            state.record_upgrade(UNIX_EPOCH + Duration::from_secs(at_s));
+            state.change(|all| all.docker.removed.insert("a".into())).unwrap();
+            state.upgraded_at().duration_since(UNIX_EPOCH).unwrap().as_secs()
+        };
+        assert_eq!([start(1), start(2)], [0, 0]);
+        fs::write(&path, r#"{"networks":{},"removed":["a"]}"#).unwrap();
+        assert_eq!([start(3), start(4)], [3, 3]);
     }
 
     #[test]

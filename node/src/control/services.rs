@@ -20,7 +20,7 @@ use netnode_api::{
 };
 use netnode_docker::Usages;
 use netnode_plan::{
-    host::dns::{Shadowed, shadowed},
+    host::dns::{Shadowed, project_of, shadowed},
     records::{
         ALIASES, ExternalTraffic, MAX_LABEL, NetworkId, PublishedPort as Port, ServiceId,
         ServiceMode, ServiceRecord,
@@ -306,13 +306,18 @@ fn service_to_api(
 
 /// Adds a conflict for each of the service's names that DNS resolves to a different service.
 fn with_name_conflicts(control: &Control, mut service: Service, lost: &Shadowed) -> Service {
-    let lost = service.id.parse().ok().and_then(|id: ServiceId| lost.get(&id));
-    for (name, with) in lost.into_iter().flatten() {
+    let (all, Ok(id)) = (control.services.all(), service.id.parse::<ServiceId>()) else {
+        return service;
+    };
+    let project = |id| project_of(&all.get(id)?.record);
+    for (name, with) in lost.get(&id).into_iter().flatten() {
         let claim = format!("the DNS name {name}");
         if !matches!(service.state, ServiceState::Conflict(_)) {
-            let by = control.services.all().get(*with).map(|it| it.record.name.to_string());
-            let by = by.unwrap_or_else(|| with.short());
-            service.state = ServiceState::Conflict(format!("service {by} already uses {claim}"));
+            let by = all.get(*with).map_or_else(|| with.short(), |it| it.record.name.to_string());
+            let own = project(id).filter(|own| project(*with) != Some(own));
+            let scope = own.map(|own| format!(" outside project {own}")).unwrap_or_default();
+            service.state =
+                ServiceState::Conflict(format!("service {by} already uses {claim}{scope}"));
         }
         service.conflicts.push(ServiceConflict { claim, with: with.to_string() });
     }

@@ -10,6 +10,7 @@ mod inside;
 mod namesakes;
 mod ports;
 mod probe;
+mod shared_names;
 pub(crate) mod survivors;
 mod uplink;
 mod way_out;

@@ -7,7 +7,7 @@ use netnode_dns::{Server, Upstreams};
 use netnode_docker::{DnsSettings, Index, KEY, Resolution, Resolver};
 use netnode_plan::{
     host::{
-        dns::{Part, Verdict, View, Zones},
+        dns::{Client, Part, Verdict, View, Zones},
         planner::Local,
     },
     records::{Family, NetworkId},
@@ -84,12 +84,22 @@ impl DescribedContainer<'_> {
         endpoint.map_or(usize::MAX, |endpoint| self.resolver.rank(&endpoint.key))
     }
 
-    pub(super) fn resolve<'n>(&self, zones: &Zones, name: &'n str) -> Resolution<'n> {
-        self.resolver.resolve(name, |key, name| {
+    pub(super) fn resolve<'n>(
+        &self,
+        zones: &Zones,
+        client: Client<'_>,
+        name: &'n str,
+    ) -> Resolution<'n> {
+        let mut own_zones = self.container.0.iter().filter_map(|it| zones.get(it.network));
+        let has_own_service = !client.predates_upgrade
+            && self.resolver.sees_dockers_names()
+            && own_zones.any(|zone| zone.has_own_service(name, client));
+        let resolver = if has_own_service { self.resolver.within_project() } else { self.resolver };
+        resolver.resolve(name, |key, name| {
             let endpoint = self.container.0.iter().find(|endpoint| endpoint.key == key);
             endpoint
                 .and_then(|it| zones.get(it.network))
-                .is_some_and(|zone| zone.has_endpoints(name))
+                .is_some_and(|zone| zone.has_endpoints(name, client))
         })
     }
 }
@@ -163,7 +173,7 @@ mod tests {
         zone.put_service(ServiceId([1; 16]), Some(&record));
         let subnets = ["10.1.0.0/24".parse().unwrap()];
         let seats = [Seat { network: "shop", subnets: &subnets, zone: &zone, synced: true }];
-        let view = View { seats: &seats, project: None, domain: "netnode.internal" };
+        let view = View { seats: &seats, client: Client::default(), domain: "netnode.internal" };
         for name in ["db", "db.shop"] {
             let prefers =
                 |at: [u8; 4]| Container::default().prefers_engine(&view, name, &[at.into()]);
@@ -182,7 +192,8 @@ mod tests {
         let addresses = vec!["10.1.0.9".parse().unwrap()];
         let container = Container(vec![Endpoint { key: String::new(), network, addresses }]);
         let prefers = |address: &str| {
-            let view = View { seats: &seats, project: None, domain: "netnode.internal" };
+            let view =
+                View { seats: &seats, client: Client::default(), domain: "netnode.internal" };
             container.prefers_engine(&view, "redis", &[address.parse().unwrap()])
         };
         assert!(

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `access` | applies egress rules to queries |
+//! | `askers` | the sandboxes that use a name that several projects share |
 //! | `docker` | lookups for Docker containers, which may also be on Docker's own networks |
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
 //! | `hostnames` | the host names of sandboxes |
@@ -11,6 +12,7 @@
 //! | `query` | diagnostic lookups on behalf of a sandbox |
 //! | `resolved` | the host's own lookups through systemd-resolved |
 //! | `servers` | starts and stops the server of each sandbox, and reports failures |
+//! | `shared_names` | explains the names that several projects share |
 //! | `store` | the records of all networks, and each sandbox's view of them |
 //! | `upstreams` | upstream resolvers |
 //! | `worker` | the thread that runs the servers |
@@ -18,6 +20,7 @@
 //! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
 mod access;
+mod askers;
 mod docker;
 mod follow;
 mod hostnames;
@@ -26,6 +29,7 @@ mod podman;
 mod query;
 mod resolved;
 mod servers;
+pub(crate) mod shared_names;
 mod store;
 mod upstreams;
 mod worker;

@@ -13,11 +13,11 @@ use std::{
 
 use ipnet::IpNet;
 use netnode_dns::{Certainty, Family, Names, Upstreams, Verdict};
-use netnode_docker::{Inventory, Resolution};
+use netnode_docker::{Index, Inventory, Resolution, Resolver};
 use netnode_kernel::ENGINE_RESOLVER;
 use netnode_plan::{
     host::{
-        dns::{Hostname, SearchList, Searches, Seat, View, Zone, Zones},
+        dns::{Client, Hostname, Owner, SearchList, Searches, Seat, View, Zone, Zones},
         links::HOST,
         planner::Locals,
     },
@@ -30,6 +30,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     Settings,
     access::Policies,
+    askers::Askers,
     docker::{self, Container, DescribedContainer},
     podman,
     query::AttachedNetwork,
@@ -92,6 +93,7 @@ pub(super) struct NameStore {
     inventory: Inventory,
     pub(super) policies: Policies,
     pub(super) lookups: Arc<super::Lookups>,
+    pub(super) askers: Askers,
 }
 
 impl NameStore {
@@ -141,6 +143,16 @@ impl NameStore {
         let data = self.read();
         let of = |path: &String| Some((path.clone(), data.podman_container(path)?.resolvers()));
         data.podman_ids.keys().filter_map(of).collect()
+    }
+
+    /// Calls `look` with the records of each network that a sandbox of this host is on.
+    pub(super) fn for_each_network(&self, mut look: impl FnMut(NetworkId, Seat<'_>)) {
+        let (data, synced) = (self.read(), self.synced.borrow().clone());
+        for id in synced {
+            if let (Some(on), Some(zone)) = (data.networks.get(&id), data.zones.get(id)) {
+                look(id, Seat { network: &on.name, subnets: &on.subnets, zone, synced: true });
+            }
+        }
     }
 
     /// Modifies the zones under the write lock.
@@ -237,20 +249,56 @@ pub(super) struct SandboxNames {
 }
 
 /// A consistent view of the names that one sandbox can resolve, borrowed for one lookup.
+#[derive(Clone, Copy)]
 pub(super) struct Scope<'a> {
     pub(super) view: View<'a>,
     pub(super) hostname: Option<&'a Hostname>,
     container: Option<&'a Container>,
     described: Option<DescribedContainer<'a>>,
+    /// The inventory, if the sandbox is a container that Docker is still expected to describe.
+    awaited: Option<&'a Index>,
     zones: &'a Zones,
 }
 
-impl Scope<'_> {
+impl<'a> Scope<'a> {
     /// Applies Docker's rules to a name if the sandbox is a container of Docker's plugin.
     pub(super) fn resolve<'n>(&self, name: &'n str) -> Resolution<'n> {
-        let by_docker = self.described.map(|described| described.resolve(self.zones, name));
+        let by_docker =
+            self.described.map(|described| described.resolve(self.zones, self.view.client, name));
         by_docker.unwrap_or(Resolution::Cluster(name.into()))
     }
+
+    /// Docker's description of the container.
+    pub(super) fn resolver(&self) -> Option<Resolver<'a>> {
+        self.described.map(|it| it.resolver)
+    }
+
+    /// The scope that the container will have once it is recreated.
+    pub(super) fn recreated(mut self) -> Self {
+        self.view.client.predates_upgrade = false;
+        self
+    }
+
+    /// Whether the answer depends on the container's project, which Docker has not reported yet. After a reboot, Docker
+    /// starts containers before its API answers, and a guess could connect an application to another project's database.
+    fn needs_project(&self, name: &str) -> bool {
+        let Some(index) = self.awaited else { return false };
+        let (view, name) = (&self.view, without_suffix(name, self.view.domain));
+        // A project's first start creates its services only after its containers are running.
+        let lacks_service = |seat: &Seat<'_>| {
+            let plain = name.strip_prefix("tasks.").unwrap_or(name);
+            let mut services =
+                index.services_named(without_suffix(plain, seat.network), seat.network);
+            services.any(|it| !seat.zone.has_service(&it.to_ascii_lowercase()))
+        };
+        let is_answered_on =
+            |seat: &&Seat<'_>| view.contest(name).winners().any(|it| it.network == seat.network);
+        view.depends_on_project(name) || view.seats.iter().filter(is_answered_on).any(lacks_service)
+    }
+}
+
+fn without_suffix<'n>(name: &'n str, domain: &str) -> &'n str {
+    name.strip_suffix(domain).and_then(|it| it.strip_suffix('.')).unwrap_or(name)
 }
 
 impl SandboxNames {
@@ -315,15 +363,40 @@ impl SandboxNames {
             Seat { network: name, subnets, zone, synced: synced.contains(id) }
         };
         let seats: Vec<Seat<'_>> = own.iter().map(seat).collect();
-        let project = described.as_ref().and_then(|it| it.resolver.project());
-        let view = View { seats: &seats, project, domain: &self.settings.domain };
+        let domain = &self.settings.domain;
+        let client = described.map(|DescribedContainer { resolver, .. }| {
+            let name = name.map(|it| without_suffix(it, domain));
+            let name = name.map(|it| it.strip_prefix("tasks.").unwrap_or(it));
+            let service = name.and_then(|it| resolver.project_service(it));
+            let own = Owner { project: resolver.project(), service };
+            Client { own, predates_upgrade: resolver.predates_upgrade() }
+        });
+        let view = View { seats: &seats, client: client.unwrap_or_default(), domain };
+        let awaited = index.as_deref().filter(|index| {
+            described.is_none()
+                && (!index.is_complete() || self.created_at.elapsed() < DESCRIPTION_TIMEOUT)
+        });
         look(Scope {
             view,
             hostname: data.hostnames.get(&self.path),
             container,
             described,
+            awaited,
             zones: &data.zones,
         })
+    }
+
+    /// Like [`Scope::resolve`], but also records that the sandbox uses a name that projects with data share.
+    fn resolve<'n>(&self, scope: &Scope<'_>, name: &'n str) -> Resolution<'n> {
+        let resolution = scope.resolve(name);
+        if let Resolution::Cluster(name) = &resolution
+            && let Some((network, plain)) = scope.view.kept_for_data(name)
+            && scope.awaited.is_none()
+        {
+            let container = scope.resolver().map(|it| it.name());
+            self.store.askers.record((network, plain), &self.path, container);
+        }
+        resolution
     }
 
     /// Describes the attached networks for diagnostics.
@@ -388,16 +461,18 @@ impl SandboxNames {
 impl Names for SandboxNames {
     fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
         let order = self.order.fetch_add(1, Ordering::Relaxed);
-        let found =
-            self.with_scope(Some(name), |scope| match (scope.resolve(name), scope.hostname) {
+        let found = self.with_scope(Some(name), |scope| {
+            match (self.resolve(&scope, name), scope.hostname) {
                 (Resolution::Addresses(all), _) => docker::write_rotated(&all, family, order, out),
+                _ if scope.needs_project(name) => Verdict::Unsure,
                 (Resolution::Cluster(name), Some(own)) => {
                     own.addresses(&scope.view, (&name, family), order, out)
                 }
                 (Resolution::Cluster(name), None) => {
                     scope.view.addresses(&name, family, order, out)
                 }
-            });
+            }
+        });
         let data = self.store.read();
         let podman = data.podman_container(&self.path).filter(|_| found == Verdict::NotOurs);
         let found = match podman.and_then(|it| it.addresses(name)) {

@@ -29,6 +29,12 @@ pub use verdict::Verdict;
 /// unhealthy. The value lists the names, with commas. They exist even without a container, so that a lookup is never
 /// passed on to Docker, which may know a second copy of the service.
 pub const CONTAINER_NAMES_LABEL: &str = "netnode.container-names";
+/// The label of a service that has run with writable local volumes. The service keeps its names while it is stopped.
+pub const DATA_LABEL: &str = "netnode.data";
+/// The label that lists the names that a Compose file gives a service's containers, with commas.
+pub const OTHER_NAMES_LABEL: &str = "netnode.other-names";
+/// The label with the Compose project of a service.
+pub const SERVICE_PROJECT_LABEL: &str = "netnode.project";
 
 /// The text is not one of the values that this release knows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

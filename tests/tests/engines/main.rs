@@ -73,6 +73,7 @@ mod podman;
 mod policies;
 mod policy_exposure;
 mod policy_stack;
+mod shared_names;
 mod stories;
 mod vendor_guide;
 mod vendor_networks;

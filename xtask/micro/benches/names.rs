@@ -8,7 +8,7 @@ use std::{hint::black_box, net::Ipv4Addr, sync::Arc};
 use criterion::{Criterion, criterion_group, criterion_main};
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_plan::{
-    host::dns::{DEFAULT_DOMAIN, OwnerStatus, Seat, View, Zone},
+    host::dns::{Client, DEFAULT_DOMAIN, OwnerStatus, Seat, View, Zone},
     records::{
         Backend, EndpointId, EndpointRecord, Family, Mac, NetworkId, ServiceId, ServiceMode,
         ServiceRecord,
@@ -69,7 +69,7 @@ fn look(c: &mut Criterion) {
     }
     let subnets = ["10.0.0.0/8".parse().unwrap()];
     let seats = [Seat { network: "front", subnets: &subnets, zone: &zone, synced: true }];
-    let view = View { seats: &seats, project: None, domain: DEFAULT_DOMAIN };
+    let view = View { seats: &seats, client: Client::default(), domain: DEFAULT_DOMAIN };
     let all = |form: fn(u32) -> String, count| (0..count).map(form).collect::<Vec<_>>();
     let asked = [
         ("an endpoint", all(|number| format!("name-{number}"), ENDPOINTS)),

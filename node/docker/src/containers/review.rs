@@ -29,6 +29,7 @@ use crate::{
     notes::{Note, record_attempt},
     services::{
         catalog::{is_docker_managed, is_idle},
+        claims,
         copies::Recorder,
         publish::{PortEviction, Publisher},
         usage::{self, ClusterIds, USAGE, Usage, listed_as},
@@ -149,7 +150,11 @@ impl Review {
             self.written = read_local_usage(env).await?;
         }
         self.write_usage(env, rows).await?;
-        if full { self.remove_unused_services(env, &services).await } else { Ok(()) }
+        if full {
+            self.remove_unused_services(env, &services).await?;
+            claims::mark_data(env, &services).await?;
+        }
+        Ok(())
     }
 
     async fn write_usage(&mut self, env: &Env, wanted: BTreeMap<String, Usage>) -> Result<()> {
@@ -182,7 +187,10 @@ impl Review {
             } else if !were_absent.contains(&service.id) {
                 self.idle.insert(service.id.clone());
             }
-            if !ports::are_from_label(service, service.ports.iter()) || !nodes.is_empty() {
+            if !ports::are_from_label(service, service.ports.iter())
+                || !nodes.is_empty()
+                || claims::guards_name(service, services)
+            {
                 continue;
             }
             self.unused.insert(service.id.clone());

@@ -18,12 +18,15 @@ use crate::{
     inventory::{LocalContainer, docker_ports},
     keys::{HOST_NETNS, endpoint_key},
     labels::{
+        claims::claim_labels,
         names::{DnsNames, SHORT_ID_LEN, dns_names, label_notes, service_spec, shared_names},
         policy::LabelPolicy,
         ports::duplicate_port_warning,
     },
     notes::{Note, record_attempt},
-    services::{backends::join_services, copies, endpoint::ContainerEndpoint},
+    services::{
+        backends::join_services, claims::add_missing_claims, copies, endpoint::ContainerEndpoint,
+    },
 };
 
 impl Plugin {
@@ -57,6 +60,7 @@ impl Plugin {
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
         if let Some(spec) = service_spec(name, labels) {
+            synced = add_missing_claims(env, &spec, &mut endpoints).await.and(synced);
             let status = (health, pending.has_failed);
             let joined = join_services(env, services, publisher, &spec, &mut endpoints, status);
             synced = joined.await.and(synced);
@@ -161,8 +165,19 @@ pub(crate) async fn container_info(
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     record_attempt("read Docker's version", dns.as_ref().err());
+    info.prefers_project = prefers_project(env, container);
     info.dns = Some(dns.unwrap_or_default().with_servers(&container.host_config.dns));
     Ok(info)
+}
+
+/// Whether a container was created under a release that prefers the client's project in DNS. The inventory knows that
+/// even after a rollback or a change of the clock, but it is only a cache.
+fn prefers_project(env: &Env, container: &Container) -> bool {
+    let saved = env.inventory.read().prefers_project(&container.id);
+    saved.unwrap_or_else(|| {
+        let created = humantime::parse_rfc3339(&container.created).ok();
+        created.is_none_or(|created| created >= env.state.upgraded_at())
+    })
 }
 
 /// Sets a starting container's names and `rules` in one request, so that netnode stores and publishes the endpoint once.
@@ -212,6 +227,7 @@ async fn endpoints(
             key,
             endpoint,
             aliases: on.names(),
+            claims: claim_labels(container, on),
             is_internal: known.settings.internal,
             is_local: known.is_local(),
             shared_names: known.has_project().then(|| shared_names(labels, &guarded)),

@@ -21,6 +21,7 @@ use crate::{
     engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
     labels::{
+        claims::compose_names,
         names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
         policy::bypasses,
         ports,
@@ -39,6 +40,7 @@ const MAX_RANGE_LEN: u16 = 1024;
 /// The saved fields answer DNS queries while Docker is down. Only the listing may use the others, because it never
 /// contains an entry that was loaded from the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the properties are independent")]
 pub struct LocalContainer {
     pub(super) name: String,
     /// The name of the container's service in the cluster.
@@ -62,6 +64,12 @@ pub struct LocalContainer {
     /// saved.
     #[serde(default)]
     pub(crate) dns: Option<DnsSettings>,
+    /// The names of a Compose service's container, each with the networks on which it is configured.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) project_names: BTreeMap<String, BTreeSet<String>>,
+    /// Whether DNS prefers the container's own project. It doesn't if the container is from before the upgrade.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) prefers_project: bool,
     /// The name, state and labels, in the form that is sent to other hosts.
     #[serde(skip)]
     pub description: Arc<Description>,
@@ -136,6 +144,8 @@ impl LocalContainer {
             is_unstarted: container.state.status == "created",
             bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,
+            project_names: project_names(container),
+            prefers_project: false,
             project: compose_project(labels).cloned(),
             service,
             description: Arc::new(Description::new(container, is_stopping && has_endpoint)),
@@ -193,6 +203,17 @@ fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
         None => false,
     };
     names
+}
+
+fn project_names(container: &Container) -> BTreeMap<String, BTreeSet<String>> {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    let networks = container.network_settings.networks.iter();
+    for (network, on) in networks.filter(|(name, _)| *name != DEFAULT_BRIDGE) {
+        for name in compose_names(container, on) {
+            all.entry(name).or_default().insert(network.to_ascii_lowercase());
+        }
+    }
+    all
 }
 
 /// The ports that Docker publishes for a container, except for bindings whose host port Docker chooses.

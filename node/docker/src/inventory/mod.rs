@@ -5,11 +5,13 @@
 //! | --- | --- |
 //! | `described` | the model of one container |
 //! | `file` | keeps the descriptions over a restart of netnode |
+//! | `projects` | finds the containers of a Compose project by name |
 //! | `resolve` | resolves a name in the order that Docker uses |
 
 mod described;
 mod file;
 mod listing;
+mod projects;
 mod resolve;
 #[cfg(test)]
 mod tests;
@@ -64,6 +66,7 @@ pub struct Index {
     /// The service name of each newly created container that has not been inspected yet, by container ID. Docker
     /// doesn't answer an inspection while the container starts.
     created: BTreeMap<String, String>,
+    by_project: projects::ProjectIndex,
     is_connected: bool,
     /// Containers not yet inspected since connecting to Docker; `None` until Docker has listed its
     /// containers.
@@ -219,7 +222,25 @@ impl Index {
     /// see. Returns `None` until that container has been inspected.
     pub fn resolver<'k>(&self, mut keys: impl Iterator<Item = &'k str>) -> Option<Resolver<'_>> {
         let container = keys.find_map(|key| self.container_of(key))?;
-        Some(Resolver { index: self, container })
+        Some(Resolver { index: self, container, is_project_only: false })
+    }
+
+    /// Whether every running container has been inspected since connecting to Docker.
+    pub fn is_complete(&self) -> bool {
+        self.uninspected.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// The services of the running or stopped Compose containers that have a lower-case name on a network.
+    pub fn services_named(&self, name: &str, network: &str) -> impl Iterator<Item = &str> {
+        let named = self.by_project.in_any_project(name).filter_map(|id| self.containers.get(id));
+        named
+            .filter(move |it| it.project_names.get(name).is_some_and(|on| on.contains(network)))
+            .filter_map(|it| it.service.as_deref())
+    }
+
+    /// Whether DNS prefers a known container's own project.
+    pub(crate) fn prefers_project(&self, id: &str) -> Option<bool> {
+        self.containers.get(id).map(|it| it.prefers_project)
     }
 
     fn container_of(&self, key: &str) -> Option<&Arc<LocalContainer>> {
@@ -271,6 +292,7 @@ impl Index {
             uninspected.remove(id);
         }
         let before = self.containers.remove(id);
+        self.by_project.replace(id, before.as_deref(), described.as_deref());
         for attachment in before.iter().flat_map(|before| &before.networks) {
             attachment.endpoint_key.iter().for_each(|key| drop(self.by_endpoint.remove(key)));
             for name in &attachment.names {

@@ -4,7 +4,7 @@
 //! 2. The container's own names resolve to the container itself.
 //! 3. The first network that has the name answers.
 
-use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
+use std::{borrow::Cow, net::IpAddr};
 
 use super::{Index, LocalContainer};
 use crate::{DnsSettings, discovery::Attachment};
@@ -14,6 +14,8 @@ use crate::{DnsSettings, discovery::Attachment};
 pub struct Resolver<'a> {
     pub(super) index: &'a Index,
     pub(super) container: &'a LocalContainer,
+    /// Whether other projects' containers on Docker's networks are ignored.
+    pub(super) is_project_only: bool,
 }
 
 /// The result of a lookup.
@@ -25,11 +27,48 @@ pub enum Resolution<'a> {
     Cluster(Cow<'a, str>),
 }
 
-impl Resolver<'_> {
+impl<'a> Resolver<'a> {
+    /// The container's name.
+    pub fn name(&self) -> &'a str {
+        &self.container.name
+    }
+
+    /// Whether the container keeps the DNS answers of the release under which it was created.
+    pub fn predates_upgrade(&self) -> bool {
+        !self.container.prefers_project
+    }
+
+    /// Returns a resolver that ignores the containers of other projects on Docker's networks.
+    #[must_use]
+    pub fn within_project(self) -> Self {
+        Self { is_project_only: true, ..self }
+    }
+
+    /// The service of a running or stopped container of this container's project that has a lower-case name on one of
+    /// this container's networks. The name may end with that network.
+    pub fn project_service(&self, name: &str) -> Option<&'a str> {
+        let LocalContainer { project, networks, links, .. } = self.container;
+        let project = project.as_deref()?;
+        networks.iter().find_map(|Attachment { network_name: network, .. }| {
+            let short = name.strip_suffix(network).and_then(|it| it.strip_suffix('.'));
+            let name = Some(short.unwrap_or(name)).filter(|it| !links.contains_key(*it))?;
+            let ids = self.index.by_project.named(project, name);
+            let mut named = ids.filter_map(|id| self.index.containers.get(id));
+            let found =
+                named.find(|it| it.project_names.get(name).is_some_and(|on| on.contains(network)));
+            found?.service.as_deref()
+        })
+    }
+
+    /// The names of the containers of this container's project on this host.
+    pub fn project_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        let index = self.index;
+        self.project().into_iter().flat_map(move |project| index.by_project.names(project))
+    }
+
     /// Whether the inventory includes every container that is visible to this container.
     pub fn is_complete(&self) -> bool {
-        self.index.uninspected.as_ref().is_some_and(BTreeSet::is_empty)
-            || !self.sees_dockers_names()
+        self.index.is_complete() || !self.sees_dockers_names()
     }
 
     /// Whether the container is on a Docker-managed network that has DNS names.
@@ -43,7 +82,7 @@ impl Resolver<'_> {
     }
 
     /// The container's Compose project.
-    pub fn project(&self) -> Option<&str> {
+    pub fn project(&self) -> Option<&'a str> {
         self.container.project.as_deref()
     }
 
@@ -80,7 +119,10 @@ impl Resolver<'_> {
         let in_cluster =
             link.map_or(Cow::Borrowed(name), |target| self.link_target_name(name, target).into());
         let holders = self.index.by_name.get(in_docker).into_iter().flatten();
-        let holders: Vec<_> = holders.filter_map(|id| self.index.containers.get(id)).collect();
+        let mut holders: Vec<_> = holders.filter_map(|id| self.index.containers.get(id)).collect();
+        if self.is_project_only && link.is_none() {
+            holders.retain(|it| it.project == self.container.project);
+        }
         for on in self.container.networks.iter().filter(|_| !holders.is_empty()) {
             if on.endpoint_key.as_ref().is_some_and(|key| has_name(key, &in_cluster)) {
                 break;

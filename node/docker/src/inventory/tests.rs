@@ -98,6 +98,27 @@ fn a_service_container_resolves_its_own_name_and_compose_service_to_its_own_addr
 }
 
 #[test]
+fn a_stopped_container_of_the_project_has_its_name_on_the_networks_that_the_client_shares() {
+    let (inventory, none) = (Inventory::default(), json!({}));
+    put(&inventory, container("worker", 1, &["default", "z_shared"], &none));
+    put(&inventory, container("queue", 3, &["unrelated"], &none));
+    let mut db = container("db", 2, &["z_shared"], &json!({ "Aliases": ["db", "SQL"] }));
+    db["State"]["Running"] = false.into();
+    put(&inventory, db);
+    let service = |name: &str| {
+        let (index, key) = (inventory.read(), "docker:app-worker-1@z_shared");
+        index.resolver([key].into_iter()).unwrap().project_service(name).map(str::to_owned)
+    };
+    for name in ["db", "sql", "db.z_shared"] {
+        assert_eq!(service(name).as_deref(), Some("app_db"), "{name}");
+    }
+    assert_eq!([service("queue"), service("db.default")], [None, None]);
+    assert!(inventory.read().services_named("sql", "z_shared").eq(["app_db"]));
+    inventory.put("/app-db-2", None);
+    assert_eq!(service("db"), None);
+}
+
+#[test]
 fn link_alias_resolves_to_the_service_of_its_target() {
     let inventory = Inventory::default();
     let links = json!({ "Links": ["app-postgres-2:DB", "/app-redis-3:/app-worker-1/cache", "gone:old", "app-postgres-2:postgres-2"] });

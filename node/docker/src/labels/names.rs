@@ -37,7 +37,7 @@ pub(crate) const KNOWN_LABELS: [&str; 7] = [
 ];
 
 /// The maximum length of the value of a service's label.
-const MAX_LABEL_VALUE: usize = 256;
+pub(crate) const MAX_LABEL_VALUE: usize = 256;
 /// The number of characters kept when an invalid name is replaced by a prefix and a hash.
 const MAX_PREFIX_LEN: usize = 46;
 /// The largest edit distance at which a key counts as a misspelt policy label.
@@ -180,7 +180,7 @@ pub(crate) fn service_identities(labels: &Labels) -> BTreeSet<String> {
 }
 
 /// `PROJECT_SERVICE` for a Compose container.
-fn qualified_service(labels: &Labels) -> Option<String> {
+pub(crate) fn qualified_service(labels: &Labels) -> Option<String> {
     Some(format!("{}_{}", compose_project(labels)?, compose_service(labels)?))
 }
 

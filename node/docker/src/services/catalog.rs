@@ -14,6 +14,7 @@ use crate::{
     error::{CallError, Result, if_found, ignore_not_found, retry_while_exists},
     health::Health,
     labels::{
+        claims::replace_claim_labels,
         names::{SERVICE_LABEL, ServiceSpec},
         ports,
     },
@@ -72,6 +73,7 @@ impl Services {
                 }
             }
             create.network.clone_from(network);
+            replace_claim_labels(&mut create.labels, &attached.claims);
             let Some(names) = &attached.shared_names else {
                 return self.create_service(env, create).await;
             };
@@ -136,7 +138,7 @@ async fn update_names(
 }
 
 /// Looks up a service by its exact name, never by ID.
-async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
+pub(crate) async fn find(env: &Env, name: &str) -> Result<Option<Service>> {
     let found = if_found(env.node.service(name).await)?;
     Ok(found.map(|found| found.service).filter(|service| service.name == name))
 }

@@ -2,7 +2,11 @@
 
 use netnode_api::endpoints::Endpoint;
 
-use crate::{error::Result, labels::names::ServiceSpec, notes::Note};
+use crate::{
+    error::Result,
+    labels::names::{Labels, ServiceSpec},
+    notes::Note,
+};
 
 /// A container's endpoint on one network.
 #[derive(Debug)]
@@ -15,6 +19,8 @@ pub(crate) struct ContainerEndpoint {
     pub(crate) is_internal: bool,
     /// Whether the network is local to this host, and therefore cannot have services.
     pub(crate) is_local: bool,
+    /// The labels with which the container's service claims its names.
+    pub(crate) claims: Labels,
     /// On a network of `netdbctl compose`, the value for the service's `CONTAINER_NAMES_LABEL`.
     pub(crate) shared_names: Option<String>,
     /// Whether another host has the service's names on this network; see `copies`.

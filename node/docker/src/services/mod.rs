@@ -2,6 +2,7 @@
 
 pub(crate) mod backends;
 pub(crate) mod catalog;
+pub(crate) mod claims;
 pub(crate) mod copies;
 pub(crate) mod endpoint;
 pub(crate) mod publish;

@@ -183,12 +183,15 @@ impl Usages {
         closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
     }
 
+    /// Whether a running or stopped container of a service has writable volumes.
+    pub fn has_data(&self, service: &str, network: &str) -> bool {
+        self.rows_for(service, network).any(|(_, on)| on.volume.is_some())
+    }
+
     /// The name of a service that has writable volumes on both networks.
     pub fn with_data_on_both(&self, first: &str, second: &str) -> Option<String> {
-        let has_data = |service: &str, network: &str| {
-            self.rows_for(service, network).any(|(_, on)| on.volume.is_some())
-        };
-        self.0.keys().find(|it| has_data(it, first) && has_data(it, second)).map(|it| truncate(it))
+        let mut all = self.0.keys();
+        all.find(|it| self.has_data(it, first) && self.has_data(it, second)).map(|it| truncate(it))
     }
 
     /// Whether a container can move to `network` without sharing its name with other data or another program.

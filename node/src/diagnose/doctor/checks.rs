@@ -26,7 +26,8 @@ use super::{
     ports, projects, published,
     reach::{self, Reach},
     refused::refused_by,
-    replies, resolvers, roster, routing, saved_ruleset, services, settings, stranded, wireguard,
+    replies, resolvers, roster, routing, saved_ruleset, services, settings, shared_names, stranded,
+    wireguard,
 };
 use crate::{diagnose::Context, policies::listing::Overview};
 
@@ -70,6 +71,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| later(docker::failed_restarts(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(projects::copies(&it.context.db))),
     Check(Passive, Containers, |it| later(discovery::examine(it))),
+    Check(Passive, Containers, |it| later(shared_names::examine(it.context))),
     Check(Passive, Containers, |it| now(host_access::obstacles(it.context))),
     Check(Slow, Containers, |it| later(host_access::check_names(it.context).map(Ok))),
     Check(Passive, Containers, |it| later(listeners::examine(it).map(Ok))),

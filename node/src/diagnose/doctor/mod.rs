@@ -38,6 +38,7 @@ mod sample;
 mod saved_ruleset;
 mod services;
 pub(crate) mod settings;
+mod shared_names;
 mod stranded;
 pub(super) mod sync;
 mod wireguard;

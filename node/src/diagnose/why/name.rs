@@ -166,6 +166,9 @@ async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) 
         return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
     }
+    if let Some(step) = super::ambiguity::explain_withheld(cluster, source, short).await {
+        return step;
+    }
     if let Some(step) = explain_known_name(checks, short).await {
         return step;
     }

@@ -5,6 +5,8 @@
 //! | `zone` | the names of one network, updated row by row |
 //! | `zones` | the zones of all networks that a node has joined |
 //! | `check` | validation of DNS names |
+//! | `claims` | the choice between services that have the same name or alias |
+//! | `contest` | a description of that choice for diagnostics |
 //! | `hostname` | a container's own host name |
 //! | `order` | the order in which a sandbox's networks are searched |
 //! | `search` | queries that a resolver derives from internal names with its search list |
@@ -15,6 +17,8 @@
 //! answer from a deleted row, and never deny a name that exists.
 
 mod check;
+mod claims;
+mod contest;
 mod hostname;
 mod order;
 mod search;
@@ -27,6 +31,8 @@ mod zones;
 
 use crate::records::Family;
 pub use check::{DnsNameError, check};
+pub use claims::{Client, Owner, project_of};
+pub use contest::{Contender, Contest};
 pub use hostname::Hostname;
 pub use netnode_values::Verdict;
 pub use order::lookup_order;

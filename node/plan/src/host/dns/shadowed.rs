@@ -1,14 +1,16 @@
 //! Detects service names that resolve to another service: shared aliases, and names that differ only in case.
-//!
-//! The precedence must match [`Zone`](super::Zone): a name beats an alias, an alias prefers a service with
-//! backends, and the oldest service wins a tie.
 
 use alloc::{
     collections::BTreeMap,
     string::{String, ToString},
+    sync::Arc,
     vec::Vec,
 };
 
+use super::{
+    Client,
+    claims::{ClaimIndex, Claims, Kind},
+};
 use crate::{
     records::{NetworkId, ServiceId, ServiceRecord},
     tables::services::Listed,
@@ -17,30 +19,49 @@ use crate::{
 /// For each service, lists the names and aliases that resolve to a different service, together with that other service.
 pub type Shadowed = BTreeMap<ServiceId, Vec<(String, ServiceId)>>;
 
-/// Finds the service names and aliases that resolve to a different service, on one or more networks. Services with
-/// exactly the same name are not reported here, because they are reported as a name conflict instead.
+/// Finds the names that lead clients outside a service's project to a different service, on one or more networks.
+/// Services with exactly the same name are not reported here, because they are reported as a name conflict instead.
 pub fn shadowed<'a>(
     services: impl IntoIterator<Item = (ServiceId, &'a Listed)>,
     is_empty: impl Fn(&ServiceRecord) -> bool,
 ) -> Shadowed {
-    let mut claims: BTreeMap<(NetworkId, String), Vec<_>> = BTreeMap::new();
+    let mut networks: BTreeMap<NetworkId, ClaimIndex> = BTreeMap::new();
     for (id, Listed { record, .. }) in services {
-        let aliases = record.aliases().map(|alias| (true, alias));
-        for (is_alias, name) in [(false, record.name.as_str())].into_iter().chain(aliases) {
-            let of_name = claims.entry((record.network, name.to_ascii_lowercase())).or_default();
-            of_name.push((is_alias, is_alias && is_empty(record), record.created_us, id, name));
-        }
+        networks.entry(record.network).or_default().insert(id, &Arc::new(record.clone()));
     }
     let mut shadowed = Shadowed::new();
-    for of_name in claims.into_values() {
-        let Some((.., holder, held)) = of_name.iter().min().copied() else { continue };
-        for (is_alias, .., id, name) in of_name {
-            if id != holder && (is_alias || name != held) {
-                shadowed.entry(id).or_default().push((name.to_string(), holder));
+    for (name, claims) in networks.values().flat_map(ClaimIndex::iter) {
+        add_losers(&mut shadowed, name, claims, &is_empty);
+    }
+    shadowed
+}
+
+fn add_losers(
+    shadowed: &mut Shadowed,
+    name: &str,
+    claims: &Claims,
+    is_empty: impl Fn(&ServiceRecord) -> bool,
+) {
+    let selection = claims.select(Client::default(), false, |it| !is_empty(&it.record));
+    let first = selection.only.and_then(|_| selection.eligible().next()).map(|(_, it)| it);
+    let Some(holder) = selection.holder().or(first) else { return };
+    for (kind, service) in claims.iter().filter(|(_, it)| it.id != holder.id) {
+        let record = &service.record;
+        let is_lost = match kind {
+            Kind::Name => record.name != holder.record.name,
+            Kind::Alias if selection.holder().is_some() => true,
+            _ => selection.only.is_some_and(|only| !only.includes(service)),
+        };
+        if is_lost {
+            let mut spellings = [record.name.as_str()].into_iter().chain(record.aliases());
+            let name = spellings.find(|it| it.eq_ignore_ascii_case(name)).unwrap_or(name);
+            let (all, lost) =
+                (shadowed.entry(service.id).or_default(), (name.to_string(), holder.id));
+            if !all.contains(&lost) {
+                all.push(lost);
             }
         }
     }
-    shadowed
 }
 
 #[cfg(test)]

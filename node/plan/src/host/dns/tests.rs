@@ -1,5 +1,7 @@
 //! Tests of the DNS responses for a sandbox, which must not depend on the order of rows.
 
+mod projects;
+
 use alloc::{
     format,
     string::{String, ToString},
@@ -70,7 +72,7 @@ impl Site {
         let subnets = ["10.0.0.0/24".parse().unwrap(), "fd00::/64".parse().unwrap()];
         let (zone, synced) = (&self.zone, self.synced);
         let seats = [Seat { network: "front", subnets: &subnets, zone, synced }];
-        look(View { seats: &seats, project: None, domain: DEFAULT_DOMAIN })
+        look(View { seats: &seats, client: Client::default(), domain: DEFAULT_DOMAIN })
     }
 
     fn ask(&self, name: &str, family: Family) -> (Verdict, Vec<String>) {
@@ -472,7 +474,7 @@ fn a_name_on_several_of_a_containers_networks_resolves_only_on_the_first_network
             Seat { network: "shop", subnets: &[], zone: &shop, synced: true },
         ];
         let (view, mut out) =
-            (View { seats: &seats, project: None, domain: DEFAULT_DOMAIN }, Vec::new());
+            (View { seats: &seats, client: Client::default(), domain: DEFAULT_DOMAIN }, Vec::new());
         let verdict = view.addresses(asked, family, 7, &mut out);
         assert_eq!(format!("{verdict:?} {out:?}"), expected);
         assert_eq!(view.parts(asked).len(), usize::from(verdict != Verdict::Unsure));
@@ -547,7 +549,7 @@ fn alias_shared_by_two_projects_resolves_to_the_clients_project() {
     let seats = seats.map(|(network, zone)| Seat { network, subnets: &[], zone, synced: true });
     for (asked, is) in [("db", "10.1.0.2"), ("db.ext", "10.0.0.1")] {
         let mut out = Vec::new();
-        View { seats: &seats, project: None, domain: DEFAULT_DOMAIN }.addresses(
+        View { seats: &seats, client: Client::default(), domain: DEFAULT_DOMAIN }.addresses(
             asked,
             Family::V4,
             7,

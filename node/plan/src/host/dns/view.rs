@@ -1,12 +1,17 @@
 //! Name lookups for one sandbox, across the zones of all its networks.
 
 use alloc::{format, string::String, vec::Vec};
-use core::{net::IpAddr, slice};
+use core::net::IpAddr;
 
 use ipnet::IpNet;
 use netnode_values::Verdict;
 
-use super::{Family, Part, Zone, zone::TASKS_PREFIX};
+use super::{
+    Client, Contender, Contest, Family, Part, Zone,
+    claims::{Claimant, TASKS_PREFIX},
+    contest::has_rivals,
+    zone::Lookup,
+};
 
 /// The DNS data of one network that a sandbox is attached to.
 #[derive(Clone, Copy, Debug)]
@@ -24,13 +29,37 @@ pub struct Seat<'a> {
 /// The names visible to one sandbox: the names on the networks that it is attached to.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// The sandbox's networks in lookup order. Only the first network that has a name answers for it, even if
-    /// it has no addresses for that name.
+    /// The sandbox's networks in lookup order. Only one network answers for a name, even if it has no addresses for
+    /// that name.
     pub seats: &'a [Seat<'a>],
-    /// The sandbox's Compose project. Its services take precedence over stopped services on earlier networks.
-    pub project: Option<&'a str>,
+    /// The sandbox, whose own Compose project takes precedence.
+    pub client: Client<'a>,
     /// The domain of internal names, in lower case and without leading or trailing dots.
     pub domain: &'a str,
+}
+
+/// The records of a name on one network.
+#[derive(Clone, Copy)]
+struct Match<'a> {
+    /// The network's position in the lookup order.
+    position: usize,
+    seat: &'a Seat<'a>,
+    /// The name that `lookup` has found.
+    name: &'a str,
+    lookup: Lookup<'a>,
+    /// The records of `NAME`, if the query is for `NAME.NETWORK` and `lookup` has found that whole name.
+    also: Option<Lookup<'a>>,
+}
+
+impl Match<'_> {
+    /// The network with the lowest rank answers. The client's own project comes first, preferably where it is running.
+    /// An alias of several services comes after an unambiguous name, and a name that is only for other projects last.
+    fn rank(&self) -> impl Ord + use<> {
+        let (selection, is_own) = (self.lookup.selection, self.lookup.selection.is_own);
+        let is_empty = !self.lookup.has_endpoints();
+        let is_foreign = selection.only.is_some() && selection.eligible().next().is_none();
+        (!is_own, is_empty && is_own, is_empty && is_foreign, selection.is_shared_alias())
+    }
 }
 
 impl View<'_> {
@@ -47,20 +76,14 @@ impl View<'_> {
         out: &mut Vec<IpAddr>,
     ) -> Verdict {
         let short = self.strip_own_domain(name);
-        let (mut late, mut known) = (Vec::new(), false);
-        for seat in self.candidate_networks(short.unwrap_or(name)) {
-            known |= seat.zone.addresses(short.unwrap_or(name), family, out, &mut late);
-            if let Some(own) = strip_domain(short.unwrap_or(name), seat.network) {
-                known |= seat.zone.addresses(own, family, out, &mut late);
-            }
-            if known {
-                break;
-            }
-            if self.may_still_receive_name(seat, short.unwrap_or(name)) {
+        if let Some(found) = self.select(name) {
+            if self.may_still_receive_name(&found, name) {
                 return Verdict::Unsure;
             }
-        }
-        if known {
+            let mut late = Vec::new();
+            for lookup in [found.lookup].into_iter().chain(found.also) {
+                lookup.addresses(family, out, &mut late);
+            }
             // An endpoint may be found both by its own name and as a backend of a service with that name.
             for addresses in [&mut *out, &mut late] {
                 addresses.sort_unstable();
@@ -87,25 +110,47 @@ impl View<'_> {
     /// Explains a response by listing the services and endpoints that match the name on the answering
     /// network.
     pub fn parts(&self, name: &str) -> Vec<(String, Part)> {
-        let short = self.strip_own_domain(name).unwrap_or(name);
-        let mut parts = Vec::new();
-        for seat in self.candidate_networks(short) {
-            let names = [Some(short), strip_domain(short, seat.network)];
-            let found = names.into_iter().flatten().flat_map(|name| seat.zone.parts(name));
-            parts.extend(found.map(|part| (String::from(seat.network), part)));
-            if !parts.is_empty() || self.may_still_receive_name(seat, short) {
-                break;
-            }
-        }
-        parts
+        let Some(found) = self.select(name).filter(|it| !self.may_still_receive_name(it, name))
+        else {
+            return Vec::new();
+        };
+        let parts = [found.lookup].into_iter().chain(found.also).flat_map(Lookup::parts);
+        parts.map(|part| (String::from(found.seat.network), part)).collect()
+    }
+
+    /// Lists the services that claim a name on any of the sandbox's networks, and marks those that answer.
+    pub fn contest(&self, name: &str) -> Contest {
+        let Some(chosen) = self.select(name) else { return Contest::default() };
+        let contenders = self.matches(name).flat_map(|it| contenders(&it, &chosen)).collect();
+        let is_restricted = chosen.lookup.selection.only.is_some();
+        Contest { contenders, is_own: self.is_own(&chosen), is_restricted }
+    }
+
+    /// Whether a client must not get an answer while its project is unknown. A network that has the name for only one
+    /// service answers anyway if the other networks have it for several, because it is then the project's own network.
+    pub fn depends_on_project(&self, name: &str) -> bool {
+        let Some(chosen) = self.select(name) else { return false };
+        let is_shared = |it: &Match<'_>| it.lookup.selection.is_shared_alias();
+        let candidates = self.matches(name).filter(|it| is_shared(it) == is_shared(&chosen));
+        has_rivals(&candidates.flat_map(|it| contenders(&it, &chosen)).collect::<Vec<_>>())
+    }
+
+    /// Returns the network and the plain name if another project's service answers alone because it has data.
+    pub fn kept_for_data<'a>(&'a self, name: &'a str) -> Option<(&'a str, &'a str)> {
+        let found = self.select(name).filter(|it| it.lookup.selection.only.is_some())?;
+        let name = found.name.strip_prefix(TASKS_PREFIX).unwrap_or(found.name);
+        (!self.is_own(&found)).then_some((found.seat.network, name))
     }
 
     /// Whether only the tables may answer for a name on the network of `address`. Docker's resolver may know a second
-    /// copy of the service.
+    /// copy of the service, or another project's service.
     pub fn reserves(&self, name: &str, address: &IpAddr) -> bool {
         let mut seats =
             self.seats.iter().filter(|it| it.subnets.iter().any(|net| net.contains(address)));
-        seats.any(|seat| seat.zone.reserves(strip_domain(name, seat.network).unwrap_or(name)))
+        seats.any(|seat| {
+            seat.zone.reserves(strip_domain(name, seat.network).unwrap_or(name))
+                || self.contest(name).has_rivals()
+        })
     }
 
     /// Performs a reverse (PTR) lookup, writing the fully qualified names to `out`, which must be empty.
@@ -131,35 +176,43 @@ impl View<'_> {
         }
     }
 
-    /// Returns the networks to search for a name. A network on which several services share the name as an alias is
-    /// skipped if the name is unambiguous on another network, such as that of the sandbox's own Compose project.
-    fn candidate_networks(&self, name: &str) -> impl Iterator<Item = &Seat<'_>> {
-        let is_plain =
-            move |seat: &Seat<'_>| seat.zone.has_name(name) && !seat.zone.is_shared_alias(name);
-        let is_only = self.seats.len() == 1;
-        let seats = self.network_of_own_service(name).map_or(self.seats, slice::from_ref);
-        seats.iter().filter(move |seat| {
-            is_only || !seat.zone.is_shared_alias(name) || !seats.iter().any(is_plain)
+    /// Chooses the network that answers for a name.
+    fn select<'a>(&'a self, name: &'a str) -> Option<Match<'a>> {
+        let mut matches = self.matches(name);
+        let mut best = matches.next()?;
+        // Older releases look further only if the first match is stopped or ambiguous.
+        if self.client.predates_upgrade
+            && best.lookup.has_endpoints()
+            && !best.lookup.selection.is_shared_alias()
+        {
+            return Some(best);
+        }
+        let mut exists = best.lookup.exists();
+        for other in matches {
+            exists |= other.lookup.exists();
+            if other.rank() < best.rank() {
+                best = other;
+            }
+        }
+        exists.then_some(best)
+    }
+
+    /// The records of a name on each network that has it, in lookup order.
+    fn matches<'a>(&'a self, name: &'a str) -> impl Iterator<Item = Match<'a>> {
+        let name = self.strip_own_domain(name).unwrap_or(name);
+        self.seats.iter().enumerate().filter_map(move |(position, seat)| {
+            let find = |name: &'a str| Some((name, seat.zone.look_up(name, self.client)?));
+            let short = strip_domain(name, seat.network).and_then(find);
+            let mut found = find(name).into_iter().chain(short);
+            let (name, lookup) = found.next()?;
+            Some(Match { position, seat, name, lookup, also: found.next().map(|it| it.1) })
         })
     }
 
-    /// The network on which a name leads to the sandbox's own project, if the first match is stopped or ambiguous.
-    /// Skipping every stopped service would send a client to another project's database while its own is down.
-    fn network_of_own_service(&self, name: &str) -> Option<&Seat<'_>> {
-        let project = self.project.filter(|_| self.seats.len() > 1)?;
-        let first = self.seats.iter().find(|seat| seat.zone.has_name(name))?;
-        if first.zone.has_endpoints(name) {
-            return None;
-        }
-        let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
-        // The `tasks.` form of an alias leads to its service even if the alias itself leads to containers.
-        let (service, alias) =
-            (format!("{TASKS_PREFIX}{project}_{alias}"), format!("{TASKS_PREFIX}{alias}"));
-        let own = self.seats.iter().filter(|seat| {
-            let found = seat.zone.resolve_service_alias(&alias);
-            found.is_some_and(|it| strip_domain(&it, seat.network).unwrap_or(&it) == service)
-        });
-        own.min_by_key(|seat| !seat.zone.has_endpoints(name))
+    /// Whether a match leads only to the client's project, whose service may not exist yet.
+    fn is_own(&self, found: &Match<'_>) -> bool {
+        let Client { own, predates_upgrade } = self.client;
+        found.lookup.selection.is_own || (own.service.is_some() && !predates_upgrade)
     }
 
     /// The part of a name before our domain.
@@ -167,10 +220,14 @@ impl View<'_> {
         if name == self.domain { Some("") } else { strip_domain(name, self.domain) }
     }
 
-    /// Whether the network `seat` is still synchronising while another network of the sandbox has the name. The name
-    /// may yet appear on `seat`, so a network later in the lookup order must not answer for it.
-    fn may_still_receive_name(&self, seat: &Seat<'_>, name: &str) -> bool {
-        !seat.synced && self.seats.iter().any(|other| other.zone.has_name(name))
+    /// Whether a network that is earlier in the lookup order is still synchronising. The name may yet appear there, and
+    /// would then take precedence over anything but the client's own project.
+    fn may_still_receive_name(&self, found: &Match<'_>, name: &str) -> bool {
+        let is_qualified = self.strip_own_domain(name).unwrap_or(name) != found.name;
+        let mut earlier = self.seats.iter().take(found.position);
+        !is_qualified
+            && !found.lookup.selection.is_own
+            && earlier.any(|it| !it.synced && it.zone.look_up(found.name, self.client).is_none())
     }
 
     /// Whether an unknown name could be an internal name whose row has not arrived yet.
@@ -184,6 +241,27 @@ impl View<'_> {
             || backends
             || self.seats.iter().any(|seat| on_network(seat) || tasks(seat))
     }
+}
+
+/// Describes the services that claim a name on the network of `found`.
+fn contenders(found: &Match<'_>, chosen: &Match<'_>) -> Vec<Contender> {
+    let selection = found.lookup.selection;
+    let mut services: Vec<&Claimant> = selection.claims().map(|(_, it)| it).collect();
+    services.dedup_by_key(|it| it.id);
+    let answers = |service: &Claimant| match selection.holder() {
+        Some(holder) => holder.id == service.id,
+        None => selection.only.is_none_or(|only| only.includes(service)),
+    };
+    let describe = |it: &Claimant| Contender {
+        full_name: it.full_name.clone(),
+        service: it.record.name.as_str().into(),
+        network: found.seat.network.into(),
+        project: it.project.clone(),
+        has_data: it.has_data,
+        is_running: found.seat.zone.is_running(it),
+        answers: found.position == chosen.position && answers(it),
+    };
+    services.into_iter().map(describe).collect()
 }
 
 /// The part of a name before `.end`.

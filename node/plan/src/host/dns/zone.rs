@@ -13,7 +13,10 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::{Name, NodeId};
 use netnode_values::CONTAINER_NAMES_LABEL;
 
-use super::Family;
+use super::{
+    Client, Family,
+    claims::{ClaimIndex, Claimant, DOCKER_LABEL, Kind, Selection, TASKS_PREFIX},
+};
 use crate::{
     multi_map::MultiMap,
     records::{
@@ -23,11 +26,6 @@ use crate::{
     small_map::SmallMap,
     tables::precedence,
 };
-
-/// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
-pub(super) const TASKS_PREFIX: &str = "tasks.";
-/// The label that marks a service which netnode's Docker plugin keeps even while the service's containers are stopped.
-const DOCKER_LABEL: &str = "netnode.docker";
 
 /// The state of an endpoint's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,11 +103,19 @@ pub struct Zone {
     alias_parts: BTreeMap<(EndpointId, NodeId, u8), Arc<AliasesRecord>>,
     services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     names: BTreeMap<String, NameEntry>,
-    /// Services by alias, oldest first. The first service with backends owns the alias, unless it is also a
-    /// service name.
-    aliases: MultiMap<String, (u64, ServiceId)>,
+    claims: ClaimIndex,
     /// Reverse index from an address to the endpoints and services that claim it.
     holders: MultiMap<IpAddr, Holder>,
+}
+
+/// The records that answer one client for one name.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lookup<'a> {
+    zone: &'a Zone,
+    /// The name of `entry`. For an alias, it is the name of the service.
+    name: &'a str,
+    entry: Option<&'a NameEntry>,
+    pub(super) selection: Selection<'a>,
 }
 
 /// An endpoint or service with an address.
@@ -176,9 +182,7 @@ impl Zone {
             for name in indexed_names(&before) {
                 self.shrink_entry(&name, |entry| entry.services.put((before.created_us, id), None));
             }
-            for alias in before.aliases().map(str::to_ascii_lowercase) {
-                self.aliases.remove(&alias, &(before.created_us, id));
-            }
+            self.claims.remove(id, &before);
             for vip in &before.vips {
                 self.holders.remove(vip, &Holder::Service(id));
             }
@@ -189,9 +193,7 @@ impl Zone {
             let entry = self.names.entry(name).or_default();
             entry.services.put((record.created_us, id), Some(Arc::clone(&record)));
         }
-        for alias in record.aliases().map(str::to_ascii_lowercase) {
-            self.aliases.insert(alias, (record.created_us, id));
-        }
+        self.claims.insert(id, &record);
         for vip in &record.vips {
             self.holders.insert(*vip, Holder::Service(id));
         }
@@ -237,70 +239,35 @@ impl Zone {
         }
     }
 
-    /// Appends the addresses of a name to `up`, or to `late` if their node is suspected. Returns whether the
-    /// name exists, even if only on failed nodes.
-    ///
-    /// `name` is in lower case, without the network suffix.
-    pub(super) fn addresses(
-        &self,
-        name: &str,
-        family: Family,
-        up: &mut Vec<IpAddr>,
-        late: &mut Vec<IpAddr>,
-    ) -> bool {
-        let own = self.resolve_service_alias(name);
-        let name = own.as_deref().unwrap_or(name);
-        let Some(entry) = self.names.get(name) else { return false };
-        if let Some(service) = entry.vip_service(name) {
-            up.extend(service.vips.iter().filter(|vip| family.has(vip)));
-            return true;
-        }
-        let (any_ready, is_lenient) = (entry.any_ready(), entry.includes_unready(name));
-        for ((id, role), held) in entry.endpoints.iter() {
-            let out = match held.standing {
-                OwnerStatus::Up => &mut *up,
-                OwnerStatus::Suspected => &mut *late,
-                OwnerStatus::Failed => continue,
-            };
-            if held.is_in_response(*role, any_ready, is_lenient) {
-                let asked = held.addresses().filter(|address| family.has(address));
-                out.extend(asked.filter(|address| self.owns_address(*id, held, address)));
-            }
-        }
-        true
-    }
-
-    /// Resolves a service alias to the service's primary name.
-    pub(super) fn resolve_service_alias(&self, name: &str) -> Option<String> {
-        let (backends, alias) = match name.strip_prefix(TASKS_PREFIX) {
-            Some(service) => (TASKS_PREFIX, service),
-            None => ("", name),
-        };
-        let claimants = Some(self.aliases.get(alias)).filter(|it| !it.is_empty())?;
-        // A name from `CONTAINER_NAMES_LABEL` is not redirected, but its `tasks.` name is.
-        let mut holders = self.names.get(alias).into_iter().flat_map(|it| it.services.values());
-        if holders.any(|it| backends.is_empty() || is_named(it, alias)) {
-            return None;
-        }
-        let mut services = claimants.iter().filter_map(|(_, id)| self.services.get(id));
-        let oldest = services.clone().next()?;
-        let service = services.find(|service| claimants.len() > 1 && self.has_backends(service));
-        let service = service.unwrap_or(oldest);
-        let yields = self.names.get(alias).is_some_and(NameEntry::has_endpoints)
-            && outlasts_backends(service)
-            && !self.has_backends(service);
-        (!yields).then(|| format!("{backends}{}", to_lowercase(&service.name)))
-    }
-
-    /// Whether several services have this alias, as Compose projects on a shared network do.
-    pub(super) fn is_shared_alias(&self, name: &str) -> bool {
+    /// Finds the records of a name, which is in lower case and without the network suffix. Returns `None` if the name
+    /// doesn't exist, unless a stopped service of the client's project claims it.
+    pub(super) fn look_up<'a>(&'a self, name: &'a str, client: Client<'a>) -> Option<Lookup<'a>> {
         let alias = name.strip_prefix(TASKS_PREFIX).unwrap_or(name);
-        self.aliases.get(alias).len() > 1
+        let is_tasks = alias.len() < name.len();
+        let claims = self.claims.get(alias);
+        let selected = claims.map(|it| it.select(client, is_tasks, |it| self.has_backends(it)));
+        let mut selection = selected.unwrap_or_default();
+        let yields = |service: &Claimant| {
+            selection.only.is_none()
+                && outlasts_backends(&service.record)
+                && !self.has_backends(service)
+                && self.names.get(alias).is_some_and(NameEntry::has_endpoints)
+        };
+        selection.target = selection.target.filter(|it| !yields(it));
+        let name = selection.target.map_or(name, |it| it.dns_name(is_tasks));
+        let lookup = Lookup { zone: self, name, entry: self.names.get(name), selection };
+        (lookup.exists() || selection.is_own).then_some(lookup)
     }
 
     /// Whether a service has backends, whatever their state.
-    fn has_backends(&self, service: &ServiceRecord) -> bool {
-        self.names.get(&to_lowercase(&service.name)).is_some_and(NameEntry::has_backends)
+    fn has_backends(&self, service: &Claimant) -> bool {
+        self.names.get(service.dns_name(false)).is_some_and(NameEntry::has_backends)
+    }
+
+    /// Whether a service has a backend on a node that has not failed.
+    pub(super) fn is_running(&self, service: &Claimant) -> bool {
+        let entry = self.names.get(service.dns_name(true));
+        entry.is_some_and(|it| it.endpoints.values().any(|it| it.standing != OwnerStatus::Failed))
     }
 
     /// Whether an endpoint has won any conflict over this address. Packets for the address reach only the winner, so
@@ -316,32 +283,6 @@ impl Zone {
             Holder::Endpoint(_) | Holder::Service(_) => true,
         };
         self.holders.get(address).iter().all(first)
-    }
-
-    /// Lists the services and endpoints that match a name, with their contributions to [`Zone::addresses`].
-    pub(super) fn parts(&self, name: &str) -> Vec<Part> {
-        let own = self.resolve_service_alias(name);
-        let name = own.as_deref().unwrap_or(name);
-        let Some(entry) = self.names.get(name) else { return Vec::new() };
-        let (vip_service, any_ready) = (entry.vip_service(name), entry.any_ready());
-        let mut services = entry.services.iter().filter(|(_, s)| is_named(s, name)).peekable();
-        let holder = services.peek().map(|((_, id), _)| *id);
-        let service = |((_, id), service): (&(u64, ServiceId), &Arc<ServiceRecord>)| {
-            let (name, vips) = (service.name.clone(), service.vips.clone());
-            Part::Service { name, id: *id, vips, has_name: holder == Some(*id) }
-        };
-        let endpoint =
-            |((_, role), held): (&(EndpointId, MatchKind), &Arc<EndpointNames>)| Part::Endpoint {
-                name: held.record.name.clone(),
-                node: held.node,
-                addresses: held.addresses().collect(),
-                standing: held.standing,
-                serves: *role == MatchKind::ServiceName,
-                told: vip_service.is_none()
-                    && held.standing != OwnerStatus::Failed
-                    && held.is_in_response(*role, any_ready, entry.includes_unready(name)),
-            };
-        services.map(service).chain(entry.endpoints.iter().map(endpoint)).collect()
     }
 
     /// Adds the names of an address on this network to `out`.
@@ -367,26 +308,124 @@ impl Zone {
         services.any(|it| it.labels.contains_key(CONTAINER_NAMES_LABEL))
     }
 
-    /// Whether a name exists, even if only on failed nodes.
-    pub(super) fn has_name(&self, name: &str) -> bool {
-        self.names.contains_key(name) || self.resolve_service_alias(name).is_some()
+    /// Whether a name leads a client to endpoints, even if only on failed nodes, and is not an alias of several
+    /// services.
+    pub fn has_endpoints(&self, name: &str, client: Client<'_>) -> bool {
+        let found = self.look_up(name, client);
+        found.is_some_and(|it| it.has_endpoints() && !it.selection.is_shared_alias())
     }
 
-    /// Whether a name maps to endpoints, even if only on failed nodes, and is not an alias of several
-    /// services.
-    pub fn has_endpoints(&self, name: &str) -> bool {
-        let service = self.resolve_service_alias(name);
-        let entry = self.names.get(service.as_deref().unwrap_or(name));
-        entry.is_some_and(NameEntry::has_endpoints) && !self.is_shared_alias(name)
+    /// Whether a name leads to a service of the client's project.
+    pub fn has_own_service(&self, name: &str, client: Client<'_>) -> bool {
+        self.look_up(name, client).is_some_and(|it| it.selection.is_own)
     }
 
     /// Whether there is a service of this name, or backends of it.
-    pub(super) fn has_service(&self, name: &str) -> bool {
-        !self.aliases.get(name).is_empty()
+    pub fn has_service(&self, name: &str) -> bool {
+        self.claims.get(name).is_some_and(|all| all.iter().any(|(kind, _)| kind == Kind::Alias))
             || self
                 .names
                 .get(name)
                 .is_some_and(|entry| !entry.services.is_empty() || entry.has_backends())
+    }
+
+    /// The names that the services of several projects claim.
+    pub fn contested_names(&self) -> impl Iterator<Item = &str> {
+        self.claims.iter().filter(|(_, claims)| claims.is_contested()).map(|(name, _)| name)
+    }
+
+    /// Each Compose project that has a service, once with each name that the service claims.
+    pub fn project_names(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.claims.iter().flat_map(|(name, claims)| {
+            claims.iter().filter_map(move |(_, it)| Some((it.project.as_deref()?, name)))
+        })
+    }
+}
+
+impl<'a> Lookup<'a> {
+    /// Whether the name exists, even if only on failed nodes or for other clients.
+    pub(super) fn exists(self) -> bool {
+        self.entry.is_some() || self.selection.only.is_some()
+    }
+
+    /// Whether the name leads to endpoints, even if only on failed nodes.
+    pub(super) fn has_endpoints(self) -> bool {
+        self.endpoints().next().is_some()
+    }
+
+    /// Appends the addresses to `up`, or to `late` if their node is suspected.
+    pub(super) fn addresses(self, family: Family, up: &mut Vec<IpAddr>, late: &mut Vec<IpAddr>) {
+        if let Some(service) = self.vip_service() {
+            up.extend(service.vips.iter().filter(|vip| family.has(vip)));
+            return;
+        }
+        let (any_ready, is_lenient) = (self.any_ready(), self.includes_unready());
+        for (id, role, held) in self.endpoints() {
+            let out = match held.standing {
+                OwnerStatus::Up => &mut *up,
+                OwnerStatus::Suspected => &mut *late,
+                OwnerStatus::Failed => continue,
+            };
+            if held.is_in_response(role, any_ready, is_lenient) {
+                let asked = held.addresses().filter(|address| family.has(address));
+                out.extend(asked.filter(|address| self.zone.owns_address(id, held, address)));
+            }
+        }
+    }
+
+    /// Lists the matching services and endpoints, with their contributions to [`Self::addresses`].
+    pub(super) fn parts(self) -> Vec<Part> {
+        let (vip_service, any_ready) = (self.vip_service(), self.any_ready());
+        let services = self.services().enumerate().map(|(rank, (id, service))| Part::Service {
+            name: service.name.clone(),
+            id,
+            vips: service.vips.clone(),
+            has_name: rank == 0,
+        });
+        let endpoints = self.endpoints().map(|(_, role, held)| Part::Endpoint {
+            name: held.record.name.clone(),
+            node: held.node,
+            addresses: held.addresses().collect(),
+            standing: held.standing,
+            serves: role == MatchKind::ServiceName,
+            told: vip_service.is_none()
+                && held.standing != OwnerStatus::Failed
+                && held.is_in_response(role, any_ready, self.includes_unready()),
+        });
+        services.chain(endpoints).collect()
+    }
+
+    fn endpoints(self) -> impl Iterator<Item = (EndpointId, MatchKind, &'a EndpointNames)> {
+        let all = self.entry.into_iter().flat_map(|entry| entry.endpoints.iter());
+        all.map(|((id, role), held)| (*id, *role, &**held)).filter(move |(.., held)| {
+            self.selection.admits(held.record.backend.as_ref().map(|it| &it.service))
+        })
+    }
+
+    /// The services with the name, oldest first.
+    fn services(self) -> impl Iterator<Item = (ServiceId, &'a ServiceRecord)> {
+        let all = self.entry.into_iter().flat_map(|entry| entry.services.iter());
+        all.map(|((_, id), service)| (*id, &**service))
+            .filter(move |(_, it)| is_named(it, self.name) && self.selection.admits(Some(&it.name)))
+    }
+
+    /// Whether any matching endpoint accepts new connections.
+    fn any_ready(self) -> bool {
+        self.endpoints().any(|(.., held)| held.standing != OwnerStatus::Failed && held.is_ready())
+    }
+
+    /// Whether a service's name falls back to backends that are not ready. Aliases from `links:` lead to that name.
+    fn includes_unready(self) -> bool {
+        self.services().any(|(_, it)| it.labels.contains_key(CONTAINER_NAMES_LABEL))
+    }
+
+    /// The service that owns the name, if the name resolves to virtual addresses. A `tasks.` name never does.
+    fn vip_service(self) -> Option<&'a ServiceRecord> {
+        let (_, service) = self.services().next()?;
+        let yields = outlasts_backends(service)
+            && self.has_endpoints()
+            && !self.entry.is_some_and(NameEntry::has_backends);
+        (service.mode == ServiceMode::Vip && !yields).then_some(service)
     }
 }
 
@@ -397,28 +436,6 @@ impl NameEntry {
 
     fn has_backends(&self) -> bool {
         self.endpoints.iter().any(|((_, role), _)| *role == MatchKind::ServiceName)
-    }
-
-    /// Whether any matching endpoint accepts new connections.
-    fn any_ready(&self) -> bool {
-        self.endpoints.values().any(|held| held.standing != OwnerStatus::Failed && held.is_ready())
-    }
-
-    /// Whether a service's name falls back to backends that are not ready. Aliases from `links:` lead to that name.
-    fn includes_unready(&self, name: &str) -> bool {
-        self.services
-            .values()
-            .any(|it| is_named(it, name) && it.labels.contains_key(CONTAINER_NAMES_LABEL))
-    }
-
-    /// The service that owns a name, if the name resolves to virtual addresses. A `tasks.` name never does.
-    fn vip_service(&self, name: &str) -> Option<&ServiceRecord> {
-        let holder = self.services.values().find(|service| is_named(service, name));
-        let yields =
-            |service| outlasts_backends(service) && self.has_endpoints() && !self.has_backends();
-        holder
-            .filter(|service| service.mode == ServiceMode::Vip && !yields(service))
-            .map(|service| &**service)
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use netdb_core::view::Event;
 use netnode_plan::{
-    host::dns::{DEFAULT_DOMAIN, Seat, Verdict, View, Zone, Zones},
+    host::dns::{Client, DEFAULT_DOMAIN, Seat, Verdict, View, Zone, Zones},
     records::{Backend, EndpointRecord, Family, NetworkId, ServiceMode, ServiceRecord},
     tables::RowChange,
 };
@@ -48,7 +48,7 @@ impl NodeZones {
         let none = Zone::default();
         let zone = self.0.get(network).unwrap_or(&none);
         let seats = [Seat { network: NETWORK_LABEL, subnets: &[], zone, synced }];
-        let view = View { seats: &seats, project: None, domain: DEFAULT_DOMAIN };
+        let view = View { seats: &seats, client: Client::default(), domain: DEFAULT_DOMAIN };
         let mut verdicts = BTreeSet::new();
         let mut all = BTreeSet::new();
         for asked in [name.to_owned(), format!("{name}.{NETWORK_LABEL}.{DEFAULT_DOMAIN}")] {

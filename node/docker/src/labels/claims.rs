@@ -1,0 +1,112 @@
+//! Derives the labels from which DNS decides between services that share a name. This module does no I/O.
+
+use std::collections::BTreeSet;
+
+use netnode_api::{
+    endpoints::check_alias,
+    values::{DATA_LABEL, OTHER_NAMES_LABEL, SERVICE_PROJECT_LABEL},
+};
+
+use super::{
+    names::{
+        Labels, MAX_LABEL_VALUE, SHORT_ID_LEN, allows_multi_host_volumes, compose_project,
+        compose_service, qualified_service, service_spec,
+    },
+    volumes::holds_data,
+};
+use crate::engine::{Container, ContainerNetwork};
+
+/// The labels that a container's service needs on one network. Most services need none.
+pub(crate) fn claim_labels(container: &Container, on: &ContainerNetwork) -> Labels {
+    let (labels, mut claims) = (&container.config.labels, Labels::new());
+    let Some(spec) = service_spec(&container.name, labels) else { return claims };
+    let has_data = container.mounts.iter().any(holds_data) && !allows_multi_host_volumes(labels);
+    if has_data {
+        claims.insert(DATA_LABEL.to_owned(), "yes".to_owned());
+    }
+    let is_renamed = qualified_service(labels).as_ref() != Some(&spec.service);
+    let project = compose_project(labels).filter(|it| it.len() <= MAX_LABEL_VALUE);
+    if let Some(project) = project.filter(|_| has_data || is_renamed) {
+        claims.insert(SERVICE_PROJECT_LABEL.to_owned(), project.clone());
+    }
+    let mut listed: Vec<String> = Vec::new();
+    for name in compose_names(container, on) {
+        let is_known =
+            spec.alias.iter().chain([&spec.service]).any(|it| it.eq_ignore_ascii_case(&name));
+        if !is_known && listed.join(",").len() + name.len() < MAX_LABEL_VALUE {
+            listed.push(name);
+        }
+    }
+    if !listed.is_empty() {
+        claims.insert(OTHER_NAMES_LABEL.to_owned(), listed.join(","));
+    }
+    claims
+}
+
+/// Replaces the labels of this module among a service's `labels`.
+pub(crate) fn replace_claim_labels(labels: &mut Labels, claims: &Labels) {
+    labels
+        .retain(|key, _| ![DATA_LABEL, OTHER_NAMES_LABEL, SERVICE_PROJECT_LABEL].contains(&&**key));
+    labels.extend(claims.clone());
+}
+
+/// The lower-case names that a Compose file gives a service's container on one network. Another project can have the
+/// same names, unlike the container's ID and the container name that Compose generates.
+pub(crate) fn compose_names(container: &Container, on: &ContainerNetwork) -> BTreeSet<String> {
+    let (labels, own) = (&container.config.labels, container.name.trim_start_matches('/'));
+    let (Some(project), Some(service), Some(_)) =
+        (compose_project(labels), compose_service(labels), service_spec(own, labels))
+    else {
+        return BTreeSet::new();
+    };
+    let is_generated = |name: &str| {
+        let number = |at| name.strip_prefix(&format!("{project}{at}{service}{at}"));
+        ['-', '_'].into_iter().filter_map(number).any(|it| it.parse::<u32>().is_ok())
+            || container.id.get(..SHORT_ID_LEN) == Some(name)
+    };
+    let all = on.names().into_iter().chain([own.to_owned(), service.clone()]);
+    let all = all.filter(|name| !is_generated(name) && check_alias(name).is_ok());
+    all.map(|name| name.to_ascii_lowercase()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_service_gets_labels_only_for_data_a_custom_name_or_additional_container_names() {
+        let long = ["a", "b"].map(|it| [it; 100].join("."));
+        let custom = ("netnode.service", "store");
+        for (name, aliases, has_volume, (label, value), expected) in [
+            ("shop-db-1", vec![], false, ("", ""), String::new()),
+            ("shop_db_2", vec![], true, ("netnode.volumes", "shared"), String::new()),
+            ("shop-db-1", vec![], true, ("", ""), "data=yes project=shop".to_owned()),
+            ("shop-db-1", vec![], false, custom, "project=shop".to_owned()),
+            ("PG", vec!["sql", "a,b"], false, ("", ""), "other-names=pg,sql".to_owned()),
+            (
+                "pg",
+                vec![&*long[0], &*long[1]],
+                false,
+                ("", ""),
+                format!("other-names={},pg", long[0]),
+            ),
+            ("pg", vec![], true, ("netnode.service", ""), String::new()),
+        ] {
+            let container: Container = serde_json::from_value(json!({
+                "Id": "0123456789abcdef", "Name": format!("/{name}"),
+                "Mounts": [{ "Type": "volume", "Driver": "local", "RW": has_volume }],
+                "Config": { "Labels": {
+                    "com.docker.compose.project": "shop", "com.docker.compose.service": "db",
+                    "com.docker.compose.oneoff": "False", label: value,
+                }},
+            }))
+            .unwrap();
+            let on = json!({ "Aliases": aliases, "DNSNames": [name, "db", "0123456789ab"] });
+            let labels = claim_labels(&container, &serde_json::from_value(on).unwrap());
+            let shown: Vec<_> = labels.iter().map(|(key, it)| format!("{key}={it}")).collect();
+            assert_eq!(shown.join(" ").replace("netnode.", ""), expected);
+        }
+    }
+}

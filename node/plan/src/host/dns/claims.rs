@@ -1,0 +1,255 @@
+//! Decides which services answer for a name that several services claim on one network.
+//!
+//! A client gets its own Compose project's service. For other clients, a service's name beats an alias, and an alias
+//! leads to the oldest service that has backends or data. DNS, `service ls`, `why` and `doctor` all use this decision.
+
+use alloc::{
+    collections::BTreeMap,
+    format,
+    string::{String, ToString},
+    sync::Arc,
+};
+
+use netdb_gossip_core::identity::Name;
+use netnode_values::{CONTAINER_NAMES_LABEL, DATA_LABEL, OTHER_NAMES_LABEL, SERVICE_PROJECT_LABEL};
+
+use crate::{
+    records::{ServiceId, ServiceRecord},
+    small_map::SmallMap,
+};
+
+/// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
+pub(super) const TASKS_PREFIX: &str = "tasks.";
+/// The label that marks a service which netnode's Docker plugin keeps even while the service's containers are stopped.
+pub(super) const DOCKER_LABEL: &str = "netnode.docker";
+/// The label in which the Docker plugin stores `SERVICE` for a service that is named `SERVICE.NETWORK`.
+const FULL_NAME_LABEL: &str = "netnode.service";
+
+/// The sandbox that looks up a name.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Client<'a> {
+    /// The sandbox's Compose project, and the service of a container on this host that has the name in that project.
+    /// The container counts even before its service exists, and even if it is only on Docker's own networks.
+    pub own: Owner<'a>,
+    /// Whether the container was created under a release that didn't prefer the client's project. Its data may be in
+    /// another project's database, so its answers must not change.
+    pub predates_upgrade: bool,
+}
+
+/// The services of a Compose project, and one further service.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Owner<'a> {
+    /// The name of the project.
+    pub project: Option<&'a str>,
+    /// The name of the service, without a network.
+    pub service: Option<&'a str>,
+}
+
+impl Owner<'_> {
+    pub(super) fn includes(&self, service: &Claimant) -> bool {
+        (self.project.is_some() && self.project == service.project.as_deref())
+            || self.service == Some(&service.full_name)
+    }
+}
+
+/// A service, with the properties that decide its claims.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Claimant {
+    pub(super) id: ServiceId,
+    pub(super) record: Arc<ServiceRecord>,
+    /// The name that leads to the service on each of its containers' networks.
+    pub(super) full_name: String,
+    pub(super) project: Option<String>,
+    pub(super) has_data: bool,
+    /// `tasks.NAME` in lower case.
+    tasks_name: String,
+}
+
+impl Claimant {
+    /// The service's name in lower case, with or without [`TASKS_PREFIX`].
+    pub(super) fn dns_name(&self, is_tasks: bool) -> &str {
+        let start = if is_tasks { 0 } else { TASKS_PREFIX.len() };
+        self.tasks_name.get(start..).unwrap_or_default()
+    }
+
+    pub(super) fn owner(&self) -> Owner<'_> {
+        Owner { project: self.project.as_deref(), service: Some(&self.full_name) }
+    }
+}
+
+/// The Compose project of a service that the Docker plugin has created. Older releases record it only in the name
+/// `PROJECT_ALIAS`.
+pub fn project_of(service: &ServiceRecord) -> Option<&str> {
+    service.labels.get(DOCKER_LABEL)?;
+    let mut aliases = service.aliases();
+    let from_name = aliases.find_map(|it| full_name(service).strip_suffix(it)?.strip_suffix('_'));
+    from_name.or_else(|| service.labels.get(SERVICE_PROJECT_LABEL).map(String::as_str))
+}
+
+fn full_name(service: &ServiceRecord) -> &str {
+    let stored = service.labels.get(DOCKER_LABEL).and(service.labels.get(FULL_NAME_LABEL));
+    stored.map_or(service.name.as_str(), String::as_str)
+}
+
+/// The way in which a service has a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    /// The name of the service.
+    Name,
+    /// An alias, which stands for the name of the service.
+    Alias,
+    /// A name from [`CONTAINER_NAMES_LABEL`], which leads to containers even if it is also an alias.
+    Listed,
+    /// A name from [`OTHER_NAMES_LABEL`].
+    Container,
+}
+
+/// Sorts the services with a name before all other claims, and older services first.
+type ClaimKey = (bool, u64, ServiceId, Kind);
+
+/// The claims to one name, in order of precedence.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Claims(SmallMap<ClaimKey, Arc<Claimant>>);
+
+/// The claims on one network, by name in lower case.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct ClaimIndex(BTreeMap<String, Claims>);
+
+impl ClaimIndex {
+    pub(super) fn insert(&mut self, id: ServiceId, record: &Arc<ServiceRecord>) {
+        let claimant = Arc::new(Claimant {
+            id,
+            record: Arc::clone(record),
+            full_name: full_name(record).to_string(),
+            project: project_of(record).map(String::from),
+            has_data: record.labels.contains_key(DATA_LABEL),
+            tasks_name: format!("{TASKS_PREFIX}{}", record.name).to_ascii_lowercase(),
+        });
+        for (name, key) in keys(id, record) {
+            self.0.entry(name).or_default().0.put(key, Some(Arc::clone(&claimant)));
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: ServiceId, record: &ServiceRecord) {
+        for (name, key) in keys(id, record) {
+            if let Some(Claims(claims)) = self.0.get_mut(&name) {
+                claims.put(key, None);
+                if claims.is_empty() {
+                    self.0.remove(&name);
+                }
+            }
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&Claims> {
+        self.0.get(name)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Claims)> {
+        self.0.iter().map(|(name, claims)| (name.as_str(), claims))
+    }
+}
+
+fn keys(id: ServiceId, record: &ServiceRecord) -> impl Iterator<Item = (String, ClaimKey)> {
+    let listed = |label: &str, kind: Kind| {
+        let names = record.labels.get(label).into_iter().flat_map(|it| it.split_terminator(','));
+        names.map(move |name| (name, kind))
+    };
+    let all = [(record.name.as_str(), Kind::Name)].into_iter();
+    let all = all.chain(record.aliases().map(|alias| (alias, Kind::Alias)));
+    let all = all.chain(listed(CONTAINER_NAMES_LABEL, Kind::Listed));
+    all.chain(listed(OTHER_NAMES_LABEL, Kind::Container)).map(move |(name, kind)| {
+        (name.to_ascii_lowercase(), (kind != Kind::Name, record.created_us, id, kind))
+    })
+}
+
+/// The outcome of the claims to a name for one client.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Selection<'a> {
+    claims: Option<&'a Claims>,
+    /// The only services that may answer, even while they are stopped. `None` unless that excludes another service.
+    pub(super) only: Option<Owner<'a>>,
+    /// The service for which the name stands as an alias.
+    pub(super) target: Option<&'a Claimant>,
+    /// Whether the name leads to a service of the client's project.
+    pub(super) is_own: bool,
+}
+
+impl Claims {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Kind, &Claimant)> {
+        self.0.iter().map(|((.., kind), service)| (*kind, &**service))
+    }
+
+    /// Whether the claimants belong to several projects. A service without a project counts as its own project.
+    pub(super) fn is_contested(&self) -> bool {
+        let first = self.iter().next().map(|(_, it)| it.owner()).unwrap_or_default();
+        self.iter().any(|(_, it)| !first.includes(it))
+    }
+
+    /// Decides who answers a client for the name, or for `tasks.NAME`.
+    pub(super) fn select<'a>(
+        &'a self,
+        Client { own, predates_upgrade }: Client<'a>,
+        is_tasks: bool,
+        has_backends: impl Fn(&Claimant) -> bool,
+    ) -> Selection<'a> {
+        let is_listed = |kind: Kind| kind == Kind::Listed && !is_tasks;
+        let has_own = !predates_upgrade && self.iter().any(|(_, it)| own.includes(it));
+        let owner = if has_own || (!predates_upgrade && own.service.is_some()) {
+            Some(own)
+        } else if predates_upgrade && self.iter().any(|(kind, _)| is_listed(kind)) {
+            // Older releases answer with the containers of all projects.
+            None
+        } else {
+            let holder = self.iter().find(|(kind, it)| match kind {
+                Kind::Name => true,
+                Kind::Alias => it.has_data || has_backends(it),
+                Kind::Listed | Kind::Container => it.has_data && !predates_upgrade,
+            });
+            holder.filter(|(_, it)| it.has_data).map(|(_, it)| it.owner())
+        };
+        let only = owner.filter(|owner| self.iter().any(|(_, it)| !owner.includes(it)));
+        let selection = Selection { claims: Some(self), only, ..Selection::default() };
+        let aliases = || selection.eligible().filter(|it| it.0 == Kind::Alias).map(|it| it.1);
+        let alias = aliases().find(|it| has_backends(it)).or_else(|| aliases().next());
+        let alias = alias.filter(|_| selection.eligible().all(|(kind, _)| kind != Kind::Name));
+        Selection {
+            target: alias.filter(|_| !selection.eligible().any(|(kind, _)| is_listed(kind))),
+            is_own: has_own || alias.is_some_and(|it| own.includes(it)),
+            ..selection
+        }
+    }
+}
+
+impl<'a> Selection<'a> {
+    /// All claims to the name.
+    pub(super) fn claims(self) -> impl Iterator<Item = (Kind, &'a Claimant)> {
+        self.claims.into_iter().flat_map(Claims::iter)
+    }
+
+    /// The claims of the services that may answer.
+    pub(super) fn eligible(self) -> impl Iterator<Item = (Kind, &'a Claimant)> {
+        self.claims().filter(move |(_, it)| self.only.is_none_or(|only| only.includes(it)))
+    }
+
+    /// The service that answers alone, because it has the name or the alias.
+    pub(super) fn holder(self) -> Option<&'a Claimant> {
+        self.target.or_else(|| self.eligible().find(|it| it.0 == Kind::Name).map(|it| it.1))
+    }
+
+    /// Whether several services have the name as an alias.
+    pub(super) fn is_shared_alias(self) -> bool {
+        self.claims().filter(|(kind, _)| *kind == Kind::Alias).nth(1).is_some()
+    }
+
+    /// Whether the response may include a service or its backends. `None` stands for an endpoint without a service.
+    pub(super) fn admits(self, service: Option<&Name>) -> bool {
+        let Some(only) = self.only.filter(|_| self.target.is_none()) else { return true };
+        service.is_some_and(|service| {
+            // A service's label may be too short for all the names of its containers.
+            let network = only.service.and_then(|it| service.as_str().strip_prefix(it));
+            network.is_some_and(|it| it.is_empty() || it.starts_with('.'))
+                || self.eligible().any(|(_, it)| it.record.name == *service)
+        })
+    }
+}
