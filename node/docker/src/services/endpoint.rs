@@ -2,7 +2,12 @@
 
 use netnode_api::endpoints::Endpoint;
 
-use crate::{error::Result, labels::names::ServiceSpec, notes::Note, services::copies::CopyNames};
+use crate::{
+    error::Result,
+    labels::names::{Labels, ServiceSpec},
+    notes::Note,
+    services::copies::CopyNames,
+};
 
 /// A container's endpoint on one network.
 #[derive(Debug)]
@@ -15,6 +20,8 @@ pub(crate) struct ContainerEndpoint {
     pub(crate) is_internal: bool,
     /// Whether the network is local to this host, and therefore cannot have services.
     pub(crate) is_local: bool,
+    /// The labels with which the container's service claims its names.
+    pub(crate) claims: Labels,
     /// On a network of `netdbctl compose`, the value for the service's `CONTAINER_NAMES_LABEL`.
     pub(crate) shared_names: Option<String>,
     /// The container's names, if another host has the names of its service.
