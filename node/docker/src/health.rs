@@ -27,7 +27,7 @@ pub(crate) enum Health {
     Healthy,
     /// No check has succeeded yet. The container receives connections only while no other backend is ready.
     Starting,
-    /// The container must not receive new connections.
+    /// The container must not receive new connections, except as `services::unhealthy` decides.
     Unhealthy,
 }
 

@@ -27,6 +27,7 @@
 //! | `Services` | finding and creating services | one choice of virtual addresses at a time |
 //! | `Publisher` | publishing the ports from a label | one publication at a time |
 //! | `Starting` | the weights of backends whose health check has not passed yet | its list of backends |
+//! | `Unhealthy` | whether an unhealthy container is its service's only container | its list of containers |
 //!
 //! The plugin is a client of the control API and does not depend on the daemon's internals. netnode runs it
 //! as a task for the whole life of the process, because Docker starts no containers while it waits for a
@@ -92,7 +93,7 @@ use networks::{follow::follow_networks, ipam, registry::Registry, removal};
 pub use notes::{Note, Notes};
 use protocol::read;
 pub use services::usage::{USAGE, Usages, listed_as};
-use services::{catalog::Services, publish::Publisher, starting::Starting};
+use services::{catalog::Services, publish::Publisher, starting::Starting, unhealthy::Unhealthy};
 use socket::PluginSocket;
 
 /// The delay between attempts to bind the plugin socket.
@@ -222,6 +223,7 @@ struct Plugin {
     services: Services,
     publisher: Publisher,
     starting: Starting,
+    unhealthy: Unhealthy,
 }
 
 impl Plugin {
@@ -234,6 +236,7 @@ impl Plugin {
             services: Services::default(),
             publisher: Publisher::default(),
             starting: Starting::default(),
+            unhealthy: Unhealthy::default(),
         }
     }
 

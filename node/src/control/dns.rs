@@ -11,6 +11,7 @@ use netnode_api::{
     error::{Code, Problem},
     node::Who,
     rows::RowState,
+    values::HealthDetail,
 };
 use netnode_dns::LookupError;
 use netnode_plan::{
@@ -168,9 +169,11 @@ fn part_to_api(
 }
 
 fn unready_reason(backend: Option<&Backend>) -> &'static str {
+    let is_paused = backend.is_some_and(|it| it.task == HealthDetail::Paused.task());
     match backend.map(|it| (it.state(), it.health(), it.weight)) {
         Some((Some(BackendState::Draining), ..)) => "the backend is draining",
         Some((Some(BackendState::Disabled), ..)) => "the backend is disabled",
+        Some((_, Some(Health::Unhealthy), _)) if is_paused => "the container is paused",
         Some((_, Some(Health::Unhealthy), _)) => "the backend is unhealthy",
         Some((.., 0)) => "the backend has weight 0",
         // No reason applies if the backend's state has changed since the DNS answer was computed, so use a generic

@@ -132,6 +132,10 @@ impl Endpoints {
         let backend = local.backend.as_mut();
         let backend = backend.ok_or_else(|| UpdateError::NoService(local.name.clone()))?;
         let BackendUpdate { health, state, grace_s } = wanted;
+        // A detail explains the previous health, so it must not outlast a new report.
+        if health.is_some() && backend.health_detail().is_some() {
+            backend.task.clone_from(&local.name);
+        }
         backend.health = health.unwrap_or(backend.health);
         backend.state = state.unwrap_or(backend.state);
         let until = drain_deadline(Some(&*backend), grace_s);

@@ -22,7 +22,9 @@ pub use driver::{Driver, Scope};
 pub use family::Family;
 pub use link_name::{LinkName, LinkNameError};
 pub use octets::{from_octets, octets};
-pub use service::{BackendState, ExternalTraffic, Health, Protocol, PublishMode, ServiceMode};
+pub use service::{
+    BackendState, ExternalTraffic, Health, HealthDetail, Protocol, PublishMode, ServiceMode,
+};
 pub use verdict::Verdict;
 
 /// The label of a service whose names resolve as on Docker's bridge: to the containers that have them, even if those are

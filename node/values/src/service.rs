@@ -17,6 +17,37 @@ pub enum Health {
     Unhealthy,
 }
 
+/// What the Docker plugin knows about an unhealthy backend. Older releases can't decode a new field or health in a
+/// backend's row, so the detail is stored as a reserved task name. They treat such a backend as unhealthy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HealthDetail {
+    /// The health check fails, and the container's Compose service has no other container. Other containers can still
+    /// connect, because a member of a cluster may need its peers to become healthy.
+    OnlyContainer,
+    /// The container is paused.
+    Paused,
+}
+
+impl HealthDetail {
+    /// The detail of a backend with this task name and health.
+    pub fn of(task: &str, health: Health) -> Option<Self> {
+        Self::from_task(task).filter(|_| health == Health::Unhealthy)
+    }
+
+    /// The detail for which a task name is reserved.
+    pub fn from_task(task: &str) -> Option<Self> {
+        [Self::OnlyContainer, Self::Paused].into_iter().find(|it| it.task() == task)
+    }
+
+    /// The reserved task name.
+    pub fn task(self) -> &'static str {
+        match self {
+            Self::OnlyContainer => "netnode.only-container",
+            Self::Paused => "netnode.paused",
+        }
+    }
+}
+
 /// The state of a backend, as an operator sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 // The text form.

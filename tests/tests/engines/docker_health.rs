@@ -1,5 +1,5 @@
 //! Unhealthy, stopping and stopped containers get no requests on any network, and their addresses stay
-//! reserved.
+//! reserved. The exception is an unhealthy container that is its Compose service's only container.
 
 use std::time::Duration;
 
@@ -10,7 +10,12 @@ use netdb_tests::{
     wait::{until, until_in},
 };
 
-use crate::{docker::CREATE, docker_edits::wait_served, docker_labels::wait_port};
+use crate::{
+    docker::{CREATE, wait_network},
+    docker_edits::wait_served,
+    docker_labels::wait_port,
+    why::wait_output,
+};
 
 /// The DNS names that resolve to the backends: the service name on each of the two networks, and an alias on `back`.
 const NAMES: [&str; 3] = ["web.front", "web.back", "api.back"];
@@ -71,6 +76,73 @@ async fn unhealthy_and_stopping_containers_get_no_requests_on_any_network(mut en
     wait_served(machine, "solo.back", &["solo"]).await;
     machine.docker(&["network", "disconnect", "front", "solo"]).await.unwrap();
     wait_port(machine, 8081, "solo").await;
+}
+
+/// Creates a container of the Compose service `web`, whose server ignores the stop signal.
+async fn create_web(machine: &Machine, name: &str) {
+    let labels = ["project=shop", "service=web", "oneoff=False"]
+        .map(|it| format!("--label=com.docker.compose.{it}"));
+    let own = ["create", "--name", name, "--network=net", "--label=netnode.publish=8080:80"];
+    let health = ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-retries=1"];
+    let serve = format!("touch /well; echo {name} > /www/index.html; exec httpd -f -h /www");
+    let labels = labels.each_ref().map(String::as_str);
+    let words = [&own[..], &labels, &health, &["bb", "sh", "-c", &serve]].concat();
+    machine.docker(&words).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_unhealthy_container_is_reachable_if_it_is_its_compose_services_only_container() {
+    let test = "an_unhealthy_container_is_reachable_if_it_is_its_compose_services_only_container";
+    let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &engines.cluster.nodes[..]) else { panic!() };
+    a.docker(&[&CREATE[..], &["null", "net"]].concat()).await.unwrap();
+    wait_network(b, "net", true).await;
+    a.container("client", &["--network=net"], &[]).await.unwrap();
+    create_web(b, "one").await;
+    b.docker(&["start", "one"]).await.unwrap();
+    wait_port(a, 8080, "one").await;
+
+    b.docker(&["exec", "one", "rm", "/well"]).await.unwrap();
+    wait_output(n1, "service ls", "unhealthy, but reachable from containers").await;
+    wait_served(a, "web", &["one"]).await;
+    let said = wait_output(n1, "why client web:80", "its service's only container").await;
+    assert!(said.contains("ok    connect"), "{said}");
+    wait_output(n1, "doctor", "can still connect to it, but the service's published").await;
+    wait_output(n1, "why outside 8080", "0 of 1 ready").await;
+    let url = format!("http://{}:8080/", b.host.address);
+    b.run(&["curl", "--silent", "--max-time", "1", &url]).await.unwrap_err();
+
+    // A replica counts on either host although it has no endpoint, like a replica on a host that is off.
+    for machine in [a, b] {
+        create_web(machine, "two").await;
+        wait_served(a, "web", &["none"]).await;
+        machine.docker(&["rm", "two"]).await.unwrap();
+        wait_served(a, "web", &["one"]).await;
+    }
+
+    n2.netdbctl(&["endpoint", "health", "one", "unhealthy"]).await.unwrap().succeeded().unwrap();
+    wait_served(a, "web", &["none"]).await;
+
+    b.docker(&["pause", "one"]).await.unwrap();
+    for (line, text) in [
+        ("service ps shop_web", "paused"),
+        ("doctor", "note container: service shop_web has no ready backend (one.n2: it is paused)"),
+        ("why client web:80", "is paused"),
+    ] {
+        let said = wait_output(n1, line, text).await;
+        assert!(!said.contains("unhealthy"), "{said}");
+    }
+    wait_served(a, "web", &["none"]).await;
+    b.docker(&["unpause", "one"]).await.unwrap();
+    wait_served(a, "web", &["one"]).await;
+
+    b.docker(&["exec", "one", "touch", "/well"]).await.unwrap();
+    wait_port(a, 8080, "one").await;
+    assert!(!wait_output(n1, "service ps shop_web", "ready").await.contains("netnode."));
+    b.docker(&["exec", "one", "rm", "/well"]).await.unwrap();
+    wait_output(n1, "service ps shop_web", "unhealthy (only container)").await;
+    b.docker(&["kill", "--signal=TERM", "one"]).await.unwrap();
+    wait_served(a, "web", &["none"]).await;
 }
 
 async fn vips(node: &Node, service: &str) -> anyhow::Result<Vec<String>> {

@@ -25,7 +25,7 @@ async fn expect(node: &Node, line: &str, code: i32, text: &str) {
 }
 
 /// Waits until the output of a command contains `text`, and returns the output.
-async fn wait_output(node: &Node, line: &str, text: &str) -> String {
+pub(crate) async fn wait_output(node: &Node, line: &str, text: &str) -> String {
     let has_text = async || {
         let said = node.netdbctl(&line.split(' ').collect::<Vec<_>>()).await?.stdout;
         ensure!(said.contains(text), "{said}");

@@ -9,7 +9,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, Backend, ChangeBackend, Endpoint as ApiEndpoint, EndpointState},
     naming::HostNames,
     policies::EndpointPolicy,
-    values::{BackendState, Health},
+    values::{BackendState, Health, HealthDetail},
 };
 use serde_json::json;
 
@@ -188,7 +188,9 @@ fn backend_summary(backend: &Backend) -> String {
 /// The backend's state unless it is ready, and its health unless it is healthy.
 fn unready_states(backend: &Backend) -> Vec<&str> {
     let state = (backend.state() != Some(BackendState::Ready)).then_some(&*backend.state);
-    let health = (backend.health() != Some(Health::Healthy)).then_some(&*backend.health);
+    let is_paused = backend.task == HealthDetail::Paused.task();
+    let health = if is_paused { "paused" } else { &*backend.health };
+    let health = (backend.health() != Some(Health::Healthy)).then_some(health);
     state.into_iter().chain(health).collect()
 }
 

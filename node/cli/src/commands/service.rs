@@ -12,7 +12,7 @@ use netnode_api::{
         Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
         ServiceDetail, ServiceState, UpdateService,
     },
-    values::{BackendState, ExternalTraffic, Health, PublishMode},
+    values::{BackendState, ExternalTraffic, Health, HealthDetail, PublishMode},
 };
 
 use super::{
@@ -266,10 +266,16 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
 }
 
 fn backend_summary(backend: &Backend) -> Vec<Cell> {
+    let detail = backend.health().and_then(|it| HealthDetail::of(&backend.task, it));
+    let health = match detail {
+        Some(HealthDetail::Paused) => "paused",
+        Some(HealthDetail::OnlyContainer) => "unhealthy (only container)",
+        None => &backend.health,
+    };
     let problems = [
         (backend.node_state != RowState::Alive)
             .then(|| format!("host {}", backend.node_state.as_str())),
-        (backend.health() != Some(Health::Healthy)).then(|| backend.health.clone()),
+        (backend.health() != Some(Health::Healthy)).then(|| health.to_owned()),
         (backend.state() != Some(BackendState::Ready)).then(|| backend.state.clone()),
         (backend.weight == 0).then(|| "weight 0".to_owned()),
     ];
@@ -280,7 +286,7 @@ fn backend_summary(backend: &Backend) -> Vec<Cell> {
         Cell::new(problems.join(", ")).tone(Tone::Warning)
     };
     vec![
-        Cell::new(&*backend.task),
+        Cell::new(if detail.is_some() { &*backend.name } else { &*backend.task }),
         Cell::new(host_name(&backend.node)),
         Cell::new(backend.addresses.join(" ")),
         state,

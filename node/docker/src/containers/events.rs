@@ -92,6 +92,7 @@ impl Plugin {
         let (mut queue, mut work) = (SyncQueue::default(), JoinSet::new());
         work.spawn(missed_signals(self.env.clone()));
         let mut outdated = pin!(self.starting.outdated_weights(&self.env));
+        let mut changed_replicas = pin!(self.unhealthy.changed_replicas(&self.env));
         let [mut to_list, mut to_clean] = [RESYNC_INTERVAL, self.env.cleanup_period].map(ticks);
         loop {
             while let Some((id, pending)) = queue.start_next(Instant::now().into_std()) {
@@ -110,6 +111,10 @@ impl Plugin {
                         queue.enqueue(id, PendingEvents::default());
                     }
                     outdated.set(self.starting.outdated_weights(&self.env));
+                }
+                id = &mut changed_replicas => {
+                    queue.enqueue(id, PendingEvents::default());
+                    changed_replicas.set(self.unhealthy.changed_replicas(&self.env));
                 }
                 Some(id) = changed_roles.recv() => queue.enqueue(id, PendingEvents::default()),
                 _ = to_list.tick() => drop(work.spawn(resync_all(self.clone()))),

@@ -29,7 +29,8 @@ use crate::{
 impl Plugin {
     /// Updates the names, health and services of a container's endpoints, and records any problems as notes.
     pub(crate) async fn sync_container(&self, id: &str, pending: &PendingEvents) -> Result<()> {
-        let Self { env, services, publisher, policies, starting, .. } = self;
+        let Self { env, services, publisher, policies, starting, unhealthy, .. } = self;
+        unhealthy.forget(id);
         let inspected = self.inspect_container(id, pending).await;
         env.inventory.mark_inspected(id);
         let task = format!("read the names and labels of container {}", id.get(..12).unwrap_or(id));
@@ -38,7 +39,7 @@ impl Plugin {
         let health = if stop.is_some() { Health::Unhealthy } else { health(&container) };
         let labels = &container.config.labels;
         let LabelPolicy { policy, mistakes } = policies.label_policy(env, id, labels).await;
-        let mut synced = Ok(());
+        let mut synced = unhealthy.update(env, &container, &mut endpoints, stop.is_some()).await;
         for attached in &mut endpoints {
             let described = self.update_endpoint(&container, attached, health).await;
             synced = attached

@@ -231,6 +231,11 @@ impl Index {
         self.by_endpoint.contains_key(key)
     }
 
+    /// The number of running or stopped containers of a service.
+    pub(crate) fn count_containers(&self, service: &str) -> usize {
+        self.containers.values().filter(|it| it.service.as_deref() == Some(service)).count()
+    }
+
     /// The ways in which an endpoint's container can get around policy rules, each with the container's name.
     pub fn bypasses(&self, key: &str) -> Vec<(&str, &str)> {
         let Some(container) = self.container_of(key) else { return Vec::new() };

@@ -6,6 +6,7 @@ pub(crate) mod copies;
 pub(crate) mod endpoint;
 pub(crate) mod publish;
 pub(crate) mod starting;
+pub(crate) mod unhealthy;
 pub(crate) mod usage;
 pub(crate) mod usage_table;
 mod vips;

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The prefix of the task names of starting containers.
-const STARTING_TASK_PREFIX: &str = "starting-";
+pub(super) const STARTING_TASK_PREFIX: &str = "starting-";
 /// The interval between two checks of the other backends.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -2,7 +2,7 @@
 //! state.
 
 use netdb_gossip_core::identity::Name;
-use netnode_values::{BackendState, Health};
+use netnode_values::{BackendState, Health, HealthDetail};
 use serde::{Deserialize, Serialize};
 
 /// The largest weight of a backend.
@@ -38,6 +38,19 @@ impl Backend {
     pub fn takes_new(&self) -> bool {
         let Self { weight, health, state, .. } = self;
         *weight > 0 && *health == Health::Healthy && *state == BackendState::Ready
+    }
+
+    /// What the Docker plugin knows about the backend, if it is unhealthy.
+    pub fn health_detail(&self) -> Option<HealthDetail> {
+        HealthDetail::of(self.task.as_str(), self.health)
+    }
+
+    /// Whether the backend accepts new connections from containers although it is unhealthy, provided that its service
+    /// has no other backend. Published ports never use such a backend.
+    pub fn is_last_resort(&self) -> bool {
+        self.health_detail() == Some(HealthDetail::OnlyContainer)
+            && self.weight > 0
+            && self.state == BackendState::Ready
     }
 }
 

@@ -164,7 +164,7 @@ mod tests {
         assert_eq!(settle([new.clone(), old, other.clone()]), [new.clone(), other.clone()]);
         assert_eq!(settle([twin.clone(), new]), [twin]);
         let failed = Serving { standing: NodeStatus::Failed, ..serving(3, 0, 1) };
-        assert_eq!(tally(&[other, failed]), Tally { ready: 1, all: 2 });
+        assert_eq!(tally(&[other, failed]), Tally { ready: 1, all: 2, last_resorts: 0 });
     }
 
     #[test]

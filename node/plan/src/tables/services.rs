@@ -216,6 +216,8 @@ pub struct Tally {
     pub ready: usize,
     /// All backends, whether ready or not.
     pub all: usize,
+    /// Backends for which [`Backend::is_last_resort`] holds. They don't count as ready.
+    pub last_resorts: usize,
 }
 
 impl Tally {
@@ -223,6 +225,12 @@ impl Tally {
     pub fn add(&mut self, backend: &Backend, here: bool) {
         self.all += 1;
         self.ready += usize::from(here && backend.takes_new());
+        self.last_resorts += usize::from(here && backend.is_last_resort());
+    }
+
+    /// Whether containers connect to the service's only backend although it is unhealthy.
+    pub fn uses_last_resort(self) -> bool {
+        self.all == 1 && self.last_resorts == 1
     }
 }
 
@@ -231,7 +239,7 @@ impl Tally {
 pub enum State {
     /// The service has a ready backend, or its backends are not known on this node.
     Ready,
-    /// The service can't accept connections, for the stated reason.
+    /// The service has no ready backend, for the stated reason.
     Pending(&'static str),
     /// An older service already has this service's name, or one of its virtual IPs or ports.
     Conflict(Conflict),
@@ -247,6 +255,9 @@ impl Listed {
         match tally {
             _ if !network_is_there => State::Pending("the service's network does not exist"),
             Some(Tally { all: 0, .. }) => State::Pending("the service has no backends"),
+            Some(tally) if tally.uses_last_resort() => {
+                State::Pending("unhealthy, but reachable from containers")
+            }
             Some(Tally { ready: 0, .. }) => State::Pending("no backend is ready"),
             _ => State::Ready,
         }
@@ -359,7 +370,10 @@ mod tests {
         tally.add(&ready, false);
         assert_eq!(why(tally), State::Pending("no backend is ready"));
         tally.add(&ready, true);
-        assert_eq!((why(tally), tally), (State::Ready, Tally { ready: 1, all: 3 }));
+        assert_eq!(
+            (why(tally), tally),
+            (State::Ready, Tally { ready: 1, all: 3, last_resorts: 0 })
+        );
         assert_eq!(web.state(true, None), State::Ready);
         assert_eq!(
             web.state(false, Some(tally)),

@@ -6,12 +6,13 @@ use std::{collections::BTreeSet, net::SocketAddr};
 use netdb::{MemberState, NodeId, Stopped};
 use netnode_api::{
     doctor::{Cause, Finding, Place},
+    values::HealthDetail,
     why::Step,
 };
 use netnode_kernel::Freshness;
 use netnode_plan::{
     host::{lb::Idle, paths::Path},
-    records::{Health, Protocol, ServiceRecord},
+    records::{Protocol, ServiceRecord},
     wireguard::PeerPath,
 };
 
@@ -53,7 +54,11 @@ pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<St
     }
     let backend = container.backend()?;
     Some(match Idle::of(&backend, false)? {
-        _ if backend.health == Health::Unhealthy => "is unhealthy, paused or starting".to_owned(),
+        Idle::Paused => "is paused".to_owned(),
+        Idle::Unhealthy if backend.health_detail() == Some(HealthDetail::OnlyContainer) => {
+            "is unhealthy".to_owned()
+        }
+        Idle::Unhealthy => "is unhealthy or stopping".to_owned(),
         Idle::NoWeight => "has weight 0".to_owned(),
         _ => format!("is {}", backend.state),
     })
@@ -63,6 +68,18 @@ pub(super) fn why_unready(cluster: &Cluster, container: &Container) -> Option<St
 pub(super) fn unready_reasons(cluster: &Cluster, all: &[&Container]) -> String {
     let describe = |it| Some(format!("{} {}", cluster.describe(it), why_unready(cluster, it)?));
     list(all.iter().copied().filter_map(describe))
+}
+
+/// Returns a warning if the only container behind a name is unhealthy, but accepts connections from containers.
+pub(super) fn last_resort_warning(cluster: &Cluster, all: &[&Container]) -> Option<Step> {
+    let [only] = all else { return None };
+    only.backend().filter(|it| it.is_last_resort() && !cluster.is_down(only.node))?;
+    let detail = format!(
+        "{} is unhealthy, but receives connections because it is its service's only container",
+        cluster.describe(only)
+    );
+    let advice = "Run `docker inspect` on that host to see the output of its health check.";
+    Some(Step::warn("backends", detail).with_advice(advice))
 }
 
 /// Appends the steps that describe a service's backends, and returns the ready backends.
@@ -82,11 +99,13 @@ pub(super) async fn check_readiness<'a>(
             steps.push(missing::explain_host_down(cluster, "backends", first).await);
         }
         _ if ready.is_empty() => {
-            steps.extend(missing::explain_paused(cluster, all).await);
+            let paused = missing::explain_paused(cluster, all).await;
+            let is_explained = paused.len() == all.len();
+            steps.extend(paused);
             let advice = "Run `netdbctl service ps NAME` to list the backends, and `docker inspect` to see \
                  their health checks.";
             let step = Reason::NoReadyBackend.fail("backends", format!("{count}: {reasons}"));
-            steps.push(step.with_advice(advice));
+            steps.extend((!is_explained).then(|| step.with_advice(advice)));
         }
         _ => {
             let names = list(ready.iter().map(|it| cluster.describe(it)));

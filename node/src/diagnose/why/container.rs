@@ -126,7 +126,11 @@ impl<'a> Checks<'a> {
         let network = self.cluster.network(service.network).map(|it| it.name.to_string());
         let what = format!("service {} on network {}", service.name, network.unwrap_or_default());
         self.identify(&what, vip);
-        let ready = backends::check_readiness(self.cluster, service, &mut self.steps).await;
+        let mut ready = self.cluster.backends(service);
+        match backends::last_resort_warning(self.cluster, &ready) {
+            Some(warning) => self.steps.push(warning),
+            None => ready = backends::check_readiness(self.cluster, service, &mut self.steps).await,
+        }
         self.check_containers(&ready, vip).await?;
         let mut mapped = service.ports.iter().filter(|it| it.published != it.target);
         if let Some(port) = mapped.find(|it| Some(it.published) == self.to.port) {
@@ -160,6 +164,7 @@ impl<'a> Checks<'a> {
         let names = list(all.iter().map(|it| self.cluster.describe(it)));
         self.identify(&format!("container {names}, on network {}", first.network()), at);
         self.steps.extend(missing::explain_paused(self.cluster, all).await);
+        self.steps.extend(backends::last_resort_warning(self.cluster, all));
         self.check_containers(all, at).await
     }
 

@@ -212,6 +212,19 @@ fn service_name_resolves_only_to_backends_that_accept_connections() {
 }
 
 #[test]
+fn service_name_resolves_to_an_unhealthy_only_container_but_not_to_a_paused_container() {
+    use netnode_values::HealthDetail::{OnlyContainer, Paused};
+    for (detail, addresses) in [(OnlyContainer, vec!["10.0.0.2"]), (Paused, vec![])] {
+        let (mut site, mut record) = (Site::new(), backend("one", "10.0.0.2/24"));
+        let (task, health) = (name(detail.task()), Health::Unhealthy);
+        record.backend = record.backend.map(|it| Backend { task, health, ..it });
+        put(&mut site.zone, A, 2, &record, OwnerStatus::Up);
+        assert_eq!(site.v4("tasks.web"), addresses);
+        assert_eq!(site.v4("one.web"), ["10.0.0.2"]);
+    }
+}
+
+#[test]
 fn dns_answers_list_backends_on_suspected_hosts_last_and_omit_those_on_failed_hosts() {
     let mut site = Site::new();
     for id in 2..10 {

@@ -443,8 +443,10 @@ impl EndpointNames {
     }
 
     /// Whether responses include this endpoint. A backend that is not ready resolves only by its own names, unless
-    /// `is_lenient` is set, and only if no ready endpoint shares the name.
+    /// `is_lenient` is set or it is a last resort, and only if no ready endpoint shares the name.
     fn is_in_response(&self, role: MatchKind, any_ready: bool, is_lenient: bool) -> bool {
+        let is_lenient =
+            is_lenient || self.record.backend.as_ref().is_some_and(Backend::is_last_resort);
         self.is_ready() || ((role == MatchKind::OwnName || is_lenient) && !any_ready)
     }
 
@@ -459,7 +461,8 @@ impl EndpointNames {
         let own = own.chain(aliases.map(|alias| alias.as_str().to_ascii_lowercase()));
         let own = own.filter(|name| !is_services(name));
         let mut names: BTreeSet<_> = own.map(|name| (name, MatchKind::OwnName)).collect();
-        if let Some(Backend { service, task, .. }) = backend {
+        if let Some(it @ Backend { service, task, .. }) = backend {
+            let task = if it.health_detail().is_some() { name } else { task };
             names.extend(service_names(service).map(|name| (name, MatchKind::ServiceName)));
             names.insert((format!("{task}.{service}").to_ascii_lowercase(), MatchKind::OwnName));
         }

@@ -2,6 +2,7 @@
 
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::NodeId;
+use netnode_values::HealthDetail;
 
 use super::Kept;
 use crate::records::{Backend, BackendState, Health};
@@ -18,6 +19,9 @@ pub enum Idle {
     /// The backend's health check fails.
     #[strum(to_string = "it is unhealthy")]
     Unhealthy,
+    /// The backend's container is paused.
+    #[strum(to_string = "it is paused")]
+    Paused,
     /// The backend's weight is 0.
     #[strum(to_string = "its weight is 0")]
     NoWeight,
@@ -53,6 +57,8 @@ pub struct Choice {
     has_unsuspected_backend: bool,
     /// This node, if the service prefers local backends and has one here.
     local: Option<NodeId>,
+    /// The number of backends, whatever their state.
+    backends: usize,
 }
 
 impl Choice {
@@ -64,6 +70,7 @@ impl Choice {
     ) -> Self {
         let mut choice = Self::default();
         for (node, state, backend) in all {
+            choice.backends += 1;
             if intrinsic_idle_reason(state, backend).is_none() && state != OwnerState::Suspect {
                 choice.has_unsuspected_backend = true;
                 choice.local = choice.local.or(here.filter(|here| *here == node));
@@ -84,6 +91,10 @@ impl Choice {
         state: OwnerState,
         backend: &Backend,
     ) -> Option<Idle> {
+        // The backend's host may not know about a new replica yet, so count the backends here too.
+        if self.backends == 1 && backend.is_last_resort() && state != OwnerState::Failed {
+            return None;
+        }
         intrinsic_idle_reason(state, backend).or_else(|| match state {
             OwnerState::Suspect if self.has_unsuspected_backend => Some(Idle::Suspected),
             _ if self.local.is_some_and(|local| local != node) => Some(Idle::Elsewhere),
@@ -98,6 +109,7 @@ fn intrinsic_idle_reason(state: OwnerState, backend: &Backend) -> Option<Idle> {
         (BackendState::Disabled, _) => Some(Idle::Disabled),
         (BackendState::Draining, _) => Some(Idle::Draining),
         _ if state == OwnerState::Failed => Some(Idle::Failed),
+        _ if backend.health_detail() == Some(HealthDetail::Paused) => Some(Idle::Paused),
         (_, Health::Unhealthy) => Some(Idle::Unhealthy),
         _ => (backend.weight == 0).then_some(Idle::NoWeight),
     }

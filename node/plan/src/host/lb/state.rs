@@ -12,7 +12,7 @@ use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::{Name, NodeId};
 
 use super::{
-    Balance, Remembered, Spread,
+    Balance, Kept, Remembered, Spread,
     chosen::{Choice, Idle, kept},
 };
 use crate::{
@@ -353,8 +353,8 @@ impl Network {
             };
             if choice.idle_reason(node, member.state, backend).is_none() {
                 weights.insert(address, backend.weight);
-            }
-            if let Some(kept) = kept(member.state, backend) {
+                keeps.insert(address, Kept::All);
+            } else if let Some(kept) = kept(member.state, backend) {
                 keeps.insert(address, kept);
             }
         }

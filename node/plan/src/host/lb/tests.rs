@@ -12,6 +12,7 @@ use core::net::IpAddr;
 
 use netdb_core::view::OwnerState;
 use netdb_gossip_core::identity::{Name, NodeId};
+use netnode_values::HealthDetail;
 use proptest::prelude::*;
 
 use super::{Balance, Balances, Idle, Kept, MAX_EXACT, Remembered, Spread, slots};
@@ -157,6 +158,29 @@ fn only_eligible_backends_get_new_connections() {
     assert_eq!(but(&|b| b.state = BackendState::Draining), [1]);
     assert_eq!(but(&|b| b.state = BackendState::Disabled), [1]);
     assert_eq!(but(&|b| b.service = name("else")), [1]);
+}
+
+#[test]
+fn an_unhealthy_only_container_gets_connections_unless_the_service_has_another_backend() {
+    use OwnerState::{Alive, Failed, Suspect};
+    let unhealthy = |task| Backend { task: name(task), health: Health::Unhealthy, ..backend(1, 1) };
+    let only = unhealthy(HealthDetail::OnlyContainer.task());
+    let alone = |backend: &Backend, state| {
+        served(&balances(&[(1, &endpoint(1, Some(backend.clone()), 0), state)], true))
+    };
+    assert_eq!([Alive, Suspect, Failed].map(|it| alone(&only, it)), [vec![1], vec![1], vec![]]);
+    for idle in [
+        unhealthy("web"),
+        unhealthy(HealthDetail::Paused.task()),
+        Backend { weight: 0, ..only.clone() },
+        Backend { state: BackendState::Draining, ..only.clone() },
+        Backend { state: BackendState::Disabled, ..only.clone() },
+    ] {
+        assert_eq!(alone(&idle, Alive), [0_u8; 0], "{idle:?}");
+    }
+    let (only, replica) = (endpoint(1, Some(only), 0), ready(2));
+    let beside = |state| served(&balances(&[(1, &only, Alive), (2, &replica, state)], false));
+    assert_eq!([Alive, Failed].map(beside), [vec![2], vec![]]);
 }
 
 #[test]
