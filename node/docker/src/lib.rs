@@ -74,7 +74,7 @@ use containers::{access::Policies, hand_over::HandOvers};
 pub use containers::{
     events::FORGOTTEN_AFTER,
     failed_restarts::failed_restarts,
-    lookup::{FoundContainer, find_container, running_containers},
+    lookup::{ContainerDetails, FoundContainer, find_container, running_containers},
 };
 pub use engine::DnsSettings;
 use env::Env;

@@ -77,3 +77,4 @@ mod stories;
 mod vendor_guide;
 mod vendor_networks;
 mod why;
+mod why_names;

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use netnode_api::values::published::Published;
@@ -14,12 +14,15 @@ use tokio::time::timeout;
 use crate::{
     Config,
     engine::{ContainerSummary, Engine, ListedPort},
+    health::{Health, health},
     keys::endpoint_key,
-    labels::names::{SHORT_ID_LEN, compose_service, service_spec},
+    labels::names::{SHORT_ID_LEN, compose_project, compose_service, is_one_off, service_spec},
 };
 
 /// How long the engine may take to list its containers.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum length of Docker's error message in [`ContainerDetails`], in characters.
+const MAX_ERROR_CHARS: usize = 300;
 
 /// A Docker container as shown in diagnostics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,13 +46,42 @@ pub struct FoundContainer {
     /// removed.
     #[serde(default)]
     pub is_stranded: bool,
+    /// Only [`find_container`] sets the details. They are empty if the host runs release 0.4.0 or older.
+    #[serde(default)]
+    pub details: ContainerDetails,
+}
+
+/// The facts that explain why a container lacks a name or doesn't run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerDetails {
+    /// The container's Compose project.
+    pub project: Option<String>,
+    /// Whether `docker compose run` created the container.
+    pub is_one_off: bool,
+    /// Whether the container has never run.
+    pub is_new: bool,
+    /// Whether the container is paused, or its health check fails.
+    pub is_unhealthy: bool,
+    /// The time since the container's latest start, by its host's clock.
+    pub uptime_s: Option<u64>,
+    /// How often the restart policy has restarted the container.
+    pub restarts: u64,
+    /// The reason why Docker failed to start the container, or an empty string.
+    pub start_error: String,
 }
 
 /// Finds a container by its name, ID or Compose service, by the key of an endpoint, or by `service:NAME` for a cluster
-/// service. Prefers a running container. Returns `None` if the engine does not answer.
+/// service. `project:PROJECT:NAME` searches only one Compose project. Prefers a running container, and then one that is
+/// not from `docker compose run`. Returns `None` if the engine does not answer.
 pub async fn find_container(config: &Config, name: &str) -> Option<FoundContainer> {
     let all = list(config).await;
+    let scoped = name.strip_prefix("project:").and_then(|it| it.rsplit_once(':'));
+    let (project, name) = scoped.map_or((None, name), |(project, name)| (Some(project), name));
     let named = all.iter().filter(|it| {
+        if project.is_some() && compose_project(&it.labels).map(String::as_str) != project {
+            return false;
+        }
         if let Some(service) = name.strip_prefix("service:") {
             return service_spec(it.name(), &it.labels).is_some_and(|it| it.service == service);
         }
@@ -58,8 +90,25 @@ pub async fn find_container(config: &Config, name: &str) -> Option<FoundContaine
             || compose_service(&it.labels).is_some_and(|service| service.eq_ignore_ascii_case(name))
             || (name.len() >= SHORT_ID_LEN && it.id.starts_with(name))
     });
-    let found = named.max_by_key(|it| it.is_running())?;
-    examine(config, [found].into_iter(), &all).await.pop()
+    let listed = named.max_by_key(|it| (it.is_running(), !is_one_off(&it.labels)))?;
+    let found = examine(config, [listed].into_iter(), &all).await.pop()?;
+    Some(FoundContainer { details: details(config, listed).await, ..found })
+}
+
+async fn details(config: &Config, listed: &ContainerSummary) -> ContainerDetails {
+    let inspected = timeout(TIMEOUT, Engine::new(&config.engine).container(&listed.id)).await;
+    let inspected = inspected.ok().and_then(Result::ok).unwrap_or_default();
+    let started = humantime::parse_rfc3339(&inspected.state.started_at).ok();
+    let uptime = started.and_then(|at| SystemTime::now().duration_since(at).ok());
+    ContainerDetails {
+        project: compose_project(&listed.labels).cloned(),
+        is_one_off: is_one_off(&listed.labels),
+        is_new: listed.is_new(),
+        is_unhealthy: health(&inspected) == Health::Unhealthy,
+        uptime_s: uptime.map(|it| it.as_secs()),
+        restarts: inspected.restart_count,
+        start_error: inspected.state.error.chars().take(MAX_ERROR_CHARS).collect(),
+    }
 }
 
 /// The running containers.
@@ -106,6 +155,7 @@ async fn examine<'a>(
                 .map(|(name, on)| (name.clone(), endpoint_key(&on.endpoint_id)))
                 .collect(),
             is_stranded: container.is_running() && has_lost_owner,
+            details: ContainerDetails::default(),
         });
     }
     found

@@ -164,6 +164,8 @@ pub(crate) struct Container {
     /// The container's creation time, as an RFC 3339 timestamp.
     pub(crate) created: String,
     pub(crate) state: ContainerState,
+    /// How often the restart policy has restarted the container since the user last started it.
+    pub(crate) restart_count: u64,
     pub(crate) config: ContainerConfig,
     #[serde(deserialize_with = "or_default")]
     pub(crate) host_config: HostConfig,

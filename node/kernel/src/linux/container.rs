@@ -4,6 +4,7 @@ use std::{
     fs::File,
     io::{self, Read},
     net::IpAddr,
+    os::unix::fs::PermissionsExt,
 };
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
@@ -35,6 +36,12 @@ impl ProcessRoot {
         file.metadata().ok().filter(std::fs::Metadata::is_file)?;
         file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
         Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Whether a file exists, and its mode doesn't let all users read it.
+    pub fn is_private(&self, path: &str) -> bool {
+        let metadata = self.open(path).and_then(|it| it.metadata().ok());
+        metadata.is_some_and(|it| it.permissions().mode() & Mode::ROTH.bits() == 0)
     }
 
     /// Resolves the path one component at a time. `openat2` would do that, but systemd's `RestrictSUIDSGID` forbids it.

@@ -43,7 +43,7 @@ pub(super) fn check_destination(cluster: &Cluster, source: &Source, name: &str) 
     Some(warning("name", name, &all)?.with_advice(advice))
 }
 
-fn describe(cluster: &Cluster, container: &Container) -> (String, String) {
+pub(super) fn describe(cluster: &Cluster, container: &Container) -> (String, String) {
     let backend = Member::new(&container.endpoint).filter(|it| it.service.is_some());
     let service = backend.map(|it| format!("service {}", it.plain_subject()));
     (service.unwrap_or_else(|| cluster.describe(container)), container.network().to_owned())

@@ -12,7 +12,7 @@ use super::{
     ambiguity, backends,
     cluster::{Cluster, Container},
     destination::Destination,
-    ends, external, missing,
+    elsewhere, ends, external, missing,
     name::{self, Origin},
     policy, proxy,
     source::Source,
@@ -59,6 +59,9 @@ pub(super) async fn check(
     };
 
     checks.origin = origin;
+    if origin == Origin::Dns {
+        checks.steps.extend(name::check_permissions(source).await);
+    }
     let Some((address, other_version)) = checks.choose_address(&addresses).await else {
         return Ok(checks.steps);
     };
@@ -294,8 +297,18 @@ impl<'a> Checks<'a> {
         {
             return self.steps.push(step);
         }
-        let detail = format!("{subject} is outside the networks of {}", self.source.name);
-        self.steps.push(Step::ok("name", detail));
+        let mut steps = Vec::new();
+        if origin == Origin::Dns {
+            steps = Box::pin(name::check_outside_answer(self, address)).await;
+        }
+        if steps.iter().any(Step::is_failure) {
+            return self.steps.extend(steps);
+        }
+        if steps.is_empty() {
+            let detail = format!("{subject} is outside the networks of {}", self.source.name);
+            steps.push(Step::ok("name", detail));
+        }
+        self.steps.extend(steps);
         self.check_egress(&probe, (origin == Origin::Dns).then_some(host)).await;
     }
 
@@ -321,7 +334,11 @@ impl<'a> Checks<'a> {
             return Some(fail(what, advice));
         }
         if let Some(other) = cluster.containers.iter().find(|it| it.has_address(address)) {
-            return Some(name::no_common_network(self, &cluster.describe(other), other.network()));
+            return Some(elsewhere::no_common_network(
+                self,
+                &cluster.describe(other),
+                other.network(),
+            ));
         }
         if host == DOCKER_HOST_NAME && !host_has_address(address).await {
             let what =

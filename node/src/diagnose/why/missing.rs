@@ -15,6 +15,7 @@ use super::{
     cluster::{Cluster, Container},
     firewall,
     remote::RemoteCheck,
+    state,
 };
 use crate::{
     cluster::{projects, rpc},
@@ -121,7 +122,17 @@ pub(super) async fn find_in_docker(
         rpc::ask_all(hosts, rpc::UNLIMITED, |node| docker_container(cluster, node, name)).await;
     all.into_iter()
         .filter_map(|(node, found)| Some((node, found?)))
-        .min_by_key(|(_, it)| !it.is_running)
+        .min_by_key(|(_, it)| (!it.is_running, it.details.is_one_off))
+}
+
+/// Finds a Docker container by name on one host, if that host is up.
+pub(super) async fn find_on_host(
+    cluster: &Cluster,
+    node: NodeId,
+    name: &str,
+) -> Option<(NodeId, FoundContainer)> {
+    cluster.others().chain([cluster.own]).find(|it| *it == node)?;
+    Some((node, docker_container(cluster, node, name).await?))
 }
 
 async fn docker_container(cluster: &Cluster, node: NodeId, name: &str) -> Option<FoundContainer> {
@@ -136,9 +147,8 @@ pub(super) fn explain_docker_container(
 ) -> Step {
     let subject = format!("the Docker container {} on {}", found.name, cluster.host(*node));
     let fail = |cause: Reason, what: &str| cause.fail(check, format!("{subject} {what}"));
-    if !found.is_running {
-        return fail(Reason::NotRunning, "is not running")
-            .with_advice("Run `docker logs` on that host to see why the container stopped.");
+    if let Some(fault) = state::check_running(found) {
+        return fault.step_after(check, &format!("{subject} "));
     }
     let restart = "Run `netdbctl doctor` on that host to see which containers to restart.";
     let exists =
@@ -148,7 +158,8 @@ pub(super) fn explain_docker_container(
         return fail(Reason::Endpoint, &what).with_advice(restart);
     }
     if !found.endpoints.is_empty() {
-        return fail(Reason::NotChecked, "has just started").with_advice("Run this command again.");
+        let fault = state::explain_unregistered(found, check == "backends");
+        return fault.step_after(check, &format!("{subject} "));
     }
     if let Some(owner) = &found.shares_network_of {
         if found.is_stranded {
@@ -166,8 +177,15 @@ pub(super) fn explain_docker_container(
         [mode @ ("host" | "none")] => apart(&format!("uses network mode {mode}")),
         _ => apart(&format!("is only on networks that netnode does not manage: {all}")),
     };
-    step.with_advice("Attach both containers to a network that uses the netnode driver, with `--network NAME` or \
-     with `networks:` in Compose.")
+    let attach = "Attach both containers to a network that uses the netnode driver, with `--network NAME` or \
+         with `networks:` in Compose.";
+    if check == "source" && found.networks == ["host"] {
+        return step.with_advice(format!(
+            "{attach} To keep host mode, set `host_access` on that host, and connect to NAME.NETWORK.{}.",
+            cluster.context.dns.domain()
+        ));
+    }
+    step.with_advice(attach)
 }
 
 /// Returns a failed diagnostic step for each paused container. A probe cannot detect this, because the

@@ -12,6 +12,8 @@
 //! | `source` | finding the source container |
 //! | `ambiguity` | warning about names that match unrelated containers |
 //! | `missing` | explaining why a name or address was not found |
+//! | `state` | explaining a Docker container that is stopped, restarts or lacks a name |
+//! | `elsewhere` | explaining a name that exists only outside the client's networks |
 //! | `name` | resolving a name as the container would |
 //! | `backends` | checking the containers behind a destination |
 //! | `policy` | checking network policies |
@@ -28,6 +30,7 @@ mod backends;
 mod cluster;
 mod container;
 mod destination;
+mod elsewhere;
 mod ends;
 mod external;
 mod firewall;
@@ -39,6 +42,7 @@ mod proxy;
 mod publications;
 mod remote;
 mod source;
+mod state;
 
 use ipnet::IpNet;
 use netdb::{NodeId, Stopped};

@@ -10,6 +10,7 @@ use std::{
 use futures_util::future::join_all;
 use netnode_api::why::Step;
 use netnode_dns::resolv_conf;
+use netnode_docker::Resolution;
 use netnode_kernel::ProcessRoot;
 use netnode_plan::host::planner::Local;
 use netnode_runtime::tasks::spawn_blocking;
@@ -18,7 +19,7 @@ use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
     container::Checks,
     destination::Destination,
-    external, missing, policy,
+    elsewhere, external, missing, policy,
     source::Source,
 };
 use crate::diagnose::{
@@ -80,6 +81,59 @@ pub(super) async fn resolve(checks: &Checks<'_>) -> Result<(Vec<IpAddr>, Origin)
     }
     addresses.sort_by_key(IpAddr::is_ipv6);
     Ok((addresses, origin))
+}
+
+/// Warns if the container's `resolv.conf` is not readable for all users. The checks read it as root, so they would
+/// resolve a name that the container's processes can't.
+pub(super) async fn check_permissions(source: &Source) -> Option<Step> {
+    let namespace = Arc::clone(&source.namespace);
+    let is_private =
+        move || Some(ProcessRoot::find(&namespace, true)?.is_private("/etc/resolv.conf"));
+    spawn_blocking(is_private).await.ok()??.then(|| {
+        let detail = format!(
+            "the resolv.conf of {} is not readable for all users, so processes of other users can't resolve names",
+            source.name
+        );
+        Step::warn("resolver", detail).with_advice("Run `chmod a+r /etc/resolv.conf` as root in the container.")
+    })
+}
+
+/// Checks a single-label name that DNS has resolved to an outside address. Returns no steps unless a container or
+/// service has that name. The last step is a failure if the client's project or one of its networks has the name.
+pub(super) async fn check_outside_answer(checks: &Checks<'_>, address: IpAddr) -> Vec<Step> {
+    let name = &*checks.to.host;
+    if name.contains('.') || is_container_address(checks, address) {
+        return Vec::new();
+    }
+    let detail = format!(
+        "{name} resolves to the outside address {address}, although a container has that name"
+    );
+    let warning = Step::warn("name", detail);
+    let cause = "A wildcard record in one of the container's search domains can cause this.";
+    if let Some(step) = explain_known_name(checks, name).await {
+        return vec![warning.with_advice(cause), step];
+    }
+    match elsewhere::explain(checks, name).await {
+        Some(found) if found.is_intended => vec![warning.with_advice(cause), found.step],
+        Some(found) => vec![
+            warning
+                .with_advice(format!("{cause} If you mean the outside server, use its full name.")),
+            Step::warn("name", found.step.detail),
+        ],
+        None => Vec::new(),
+    }
+}
+
+/// Whether an address outside the source's netnode networks belongs to a container, such as one on a Docker bridge.
+fn is_container_address(Checks { cluster, source, to, .. }: &Checks<'_>, address: IpAddr) -> bool {
+    let on_bridge = || {
+        let index = cluster.context.docker.as_ref()?.inventory.read();
+        let resolver = index.resolver(source.locals.iter().filter_map(|it| it.key.as_deref()))?;
+        let name = to.host.to_ascii_lowercase();
+        let found = resolver.resolve(&name, |_, _| false);
+        Some(matches!(found, Resolution::Addresses(all) if all.contains(&address)))
+    };
+    on_bridge() == Some(true) || cluster.containers.iter().any(|it| it.has_address(address))
 }
 
 /// Reads a file in the container's `/etc`. A missing file counts as empty.
@@ -148,19 +202,7 @@ async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) 
     let is_shared = source.peers(cluster).any(|it| it.has_name(short))
         || source.services(cluster).any(|it| service_has_name(it, short));
     if !uses_ours && (is_shared || matches!(failure, Lookup::NoAnswer)) {
-        let servers = if servers.is_empty() { "no name server" } else { &servers };
-        let effect = if is_shared {
-            "so container names cannot be resolved"
-        } else {
-            "and DNS queries get no response"
-        };
-        let ours = cluster.context.dns.listen();
-        let ours = ours.map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
-        let detail = format!("the resolv.conf of {} lists {servers}, {effect}", source.name);
-        return Reason::ResolvConf.fail("resolver", detail).with_advice(format!(
-            "Make {ours} the container's first name server. Attach the container with \
-             `--resolv-conf`, and do not mount another file over /etc/resolv.conf."
-        ));
+        return explain_other_resolver(checks, &servers, is_shared);
     }
     if matches!(failure, Lookup::NoAnswer) && !is_resolver_alive(cluster, source, first).await {
         return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
@@ -169,13 +211,56 @@ async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) 
     if let Some(step) = explain_known_name(checks, short).await {
         return step;
     }
+    if let Some(found) = Box::pin(elsewhere::explain(checks, short)).await {
+        return found.step;
+    }
     if !short.contains('.') {
-        return explain_unknown_name(cluster, source, short).await;
+        return explain_unknown_name(cluster, source, short);
     }
     if let Some(step) = policy::dns(checks).filter(|_| uses_ours) {
         return step;
     }
     explain_outside(checks, (!uses_ours).then_some(&servers), failure).await
+}
+
+/// Explains a `resolv.conf` that lists `servers` before netnode's resolver. `is_shared` is set if the name is on one of
+/// the source's networks. A VPN client may have written the file, so the advice must keep external lookups on `servers`.
+fn explain_other_resolver(checks: &Checks<'_>, servers: &str, is_shared: bool) -> Step {
+    let Checks { cluster, source, .. } = checks;
+    let ours = cluster.context.dns.listen();
+    let ours = ours.map_or("netnode's resolver".to_owned(), |at| at.ip().to_string());
+    let is_docker = source.locals.iter().any(|it| it.handed_over);
+    let restore = if is_docker {
+        format!(
+            "keep {ours} as the first name server, and don't mount or write another /etc/resolv.conf"
+        )
+    } else {
+        format!(
+            "make {ours} the first name server, as `netdbctl endpoint attach --resolv-conf` does"
+        )
+    };
+    let advice = if servers.is_empty() {
+        format!("To resolve names, {restore}.")
+    } else if !is_shared {
+        "Check that resolver. If it belongs to a VPN, check that the tunnel is up.".to_owned()
+    } else if is_docker {
+        format!(
+            "If that resolver belongs to a VPN, first pass its address with `dns:` or `--dns`, so that external lookups \
+             still use it. Then {restore}."
+        )
+    } else {
+        format!(
+            "If that resolver belongs to a VPN, keep it, and connect to a service's virtual IP. Otherwise, {restore}."
+        )
+    };
+    let servers = if servers.is_empty() { "no name server" } else { servers };
+    let effect = if is_shared {
+        "so container names cannot be resolved"
+    } else {
+        "and DNS queries get no response"
+    };
+    let detail = format!("the resolv.conf of {} lists {servers}, {effect}", source.name);
+    Reason::ResolvConf.fail("resolver", detail).with_advice(advice)
 }
 
 /// Whether netnode's resolver answers for a name that needs no upstream resolver.
@@ -288,11 +373,9 @@ fn is_netnode_resolver(cluster: &Cluster, source: &Source, server: SocketAddr) -
         || subnets.any(|it| it.gateway == Some(server.ip()))
 }
 
-/// Explains why the name of an existing container or service does not resolve.
+/// Explains why the name of a container or service on the source's networks does not resolve.
 async fn explain_known_name(checks: &Checks<'_>, name: &str) -> Option<Step> {
     let Checks { cluster, source, .. } = checks;
-    let named: Vec<&Container> = cluster.containers.iter().filter(|it| it.has_name(name)).collect();
-    let services = || cluster.services.iter().filter(|it| service_has_name(it, name));
     let shared: Vec<&Container> = source.peers(cluster).filter(|it| it.has_name(name)).collect();
     if let Some(first) = shared.first().filter(|_| shared.iter().all(|it| cluster.is_down(it.node)))
     {
@@ -316,33 +399,11 @@ async fn explain_known_name(checks: &Checks<'_>, name: &str) -> Option<Step> {
         super::backends::check_readiness(cluster, service, &mut steps).await;
         return steps.into_iter().find(Step::is_failure);
     }
-    let of_service = || Some(cluster.network(services().next()?.network)?.name.to_string());
-    let own = || source.locals.iter().filter_map(|it| cluster.network(it.network));
-    let likeliest = named.iter().min_by_key(|it| own().all(|on| on.name.as_str() != it.network()));
-    let network = likeliest.map(|it| it.network().to_owned()).or_else(of_service)?;
-    Some(no_common_network(checks, name, &network))
+    None
 }
 
-pub(super) fn no_common_network(checks: &Checks<'_>, name: &str, network: &str) -> Step {
-    let Checks { cluster, source, .. } = checks;
-    let mut own = source.locals.iter().filter_map(|it| cluster.network(it.network));
-    if let Some(split) = cluster.namesakes.iter().find(|it| it.name.as_str() == network)
-        && own.any(|it| it.name == split.name)
-    {
-        return split.fault.step_after("name", "");
-    }
-    let detail =
-        format!("{name} is on network {network}, but {} is on {}", source.name, source.networks);
-    Reason::NoCommonNetwork
-        .fail("name", detail)
-        .with_advice("Attach both containers to the same network, or use a published port.")
-}
-
-/// Explains a single-label name that matches nothing on netnode's networks.
-async fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) -> Step {
-    if let Some(found) = missing::find_in_docker(cluster, name).await {
-        return missing::explain_docker_container(cluster, "name", &found);
-    }
+/// Explains a single-label name that no container or service has.
+fn explain_unknown_name(cluster: &Cluster, source: &Source, name: &str) -> Step {
     let (containers, services) = (source.peers(cluster), source.services(cluster));
     let known =
         containers.flat_map(|it| it.endpoint.names()).chain(services.flat_map(service_names));

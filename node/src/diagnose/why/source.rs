@@ -46,6 +46,11 @@ impl Source {
             .all(|it| cluster.network(it.network).is_some_and(|on| on.options.internal))
     }
 
+    /// The container's Compose project.
+    pub(super) fn project(&self) -> Option<&str> {
+        self.members.iter().find_map(|it| it.labels.project.as_deref())
+    }
+
     /// The containers on this container's networks.
     pub(super) fn peers<'a>(&self, cluster: &'a Cluster) -> impl Iterator<Item = &'a Container> {
         cluster.containers.iter().filter(|it| self.local_for(it).is_some())
@@ -91,7 +96,10 @@ pub(super) async fn find(
     }
     if found.is_none()
         && !name.is_empty()
-        && let Some(in_docker) = missing::find_in_docker(cluster, name).await
+        && let Some(in_docker) = match host {
+            Some(node) => missing::find_on_host(cluster, node, name).await,
+            None => missing::find_in_docker(cluster, name).await,
+        }
     {
         // If the container shares another container's network namespace, as a sidecar does, use that other container's
         // endpoints.
@@ -99,6 +107,9 @@ pub(super) async fn find(
         let is_sharing = container.is_running && !container.is_stranded;
         let owner = container.shares_network_of.as_ref().filter(|_| is_sharing);
         found = owner.and_then(|owner| select(cluster, owner, Some(*node)));
+        // Docker accepts names that netnode doesn't register, such as a full ID.
+        let mut own = cluster.containers.iter().filter(|it| it.belongs_to(container));
+        found = found.or(own.next().filter(|_| container.is_running));
         if found.is_none() {
             return Ok(
                 Err(missing::explain_docker_container(cluster, "source", &in_docker).into()),
