@@ -94,7 +94,7 @@ fn look_up(cluster: &Cluster, source: &Source, name: &str) -> Option<SharedName>
     Some(cluster.context.dns.shared_name(sandbox, &name.trim_end_matches('.').to_ascii_lowercase()))
 }
 
-fn describe(cluster: &Cluster, container: &Container) -> (String, String) {
+pub(super) fn describe(cluster: &Cluster, container: &Container) -> (String, String) {
     let backend = Member::new(&container.endpoint).filter(|it| it.service.is_some());
     let service = backend.map(|it| format!("service {}", it.plain_subject()));
     (service.unwrap_or_else(|| cluster.describe(container)), container.network().to_owned())

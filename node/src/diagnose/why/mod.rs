@@ -13,6 +13,8 @@
 //! | `ambiguity` | warning about names that match unrelated containers |
 //! | `missing` | explaining why a name or address was not found |
 //! | `copies` | explaining which host has the names of a service with data |
+//! | `state` | explaining a Docker container that is stopped, restarts or lacks a name |
+//! | `elsewhere` | explaining a name that exists only outside the client's networks |
 //! | `name` | resolving a name as the container would |
 //! | `backends` | checking the containers behind a destination |
 //! | `policy` | checking network policies |
@@ -30,6 +32,7 @@ mod cluster;
 mod container;
 mod copies;
 mod destination;
+mod elsewhere;
 mod ends;
 mod external;
 mod firewall;
@@ -41,6 +44,7 @@ mod proxy;
 mod publications;
 mod remote;
 mod source;
+mod state;
 
 use ipnet::IpNet;
 use netdb::{NodeId, Stopped};
