@@ -258,12 +258,11 @@ impl Projects {
             .then(|| local.names.iter().flatten().filter(is_free).cloned().collect())
     }
 
-    /// The instance that has the names of one of this host's services, unless all instances have them.
-    pub fn holder(&self, project: &str, service: &str) -> Option<&OnHost<Instance>> {
-        let of =
-            Instance { project: project.into(), service: service.into(), ..Instance::default() };
-        let ranking = self.ranking(&self.with_project_networks(&of));
-        ranking.first().copied().filter(|_| !self.allows_copies(&of))
+    /// The other hosts' instances that alone have the names of a project's services.
+    pub fn remote_holders(&self, project: &str) -> impl Iterator<Item = &OnHost<Instance>> {
+        let others =
+            self.instances.iter().filter(move |it| !it.is_self && it.record.project == project);
+        others.filter(|it| self.is_only_holder(it))
     }
 
     /// Whether the names of a service lead to this instance, and to no other.
@@ -392,7 +391,7 @@ mod tests {
         let record = Participation { project: "shop".into(), networks, ..Participation::default() };
         all.participants.push(OnHost { is_self: true, record, ..OnHost::default() });
         assert!(all.is_copy(&db("new", 0)));
-        assert_eq!(all.holder("shop", "db").unwrap().host_id, "a");
+        assert!(all.remote_holders("shop").map(|it| &it.host_id).eq(["a"]));
     }
 
     #[test]

@@ -1,10 +1,16 @@
 //! Tests that the names of a service stay with its data.
 
+use std::fs;
+
 use anyhow::ensure;
-use netdb_tests::{engines::Machine, node::Node, wait::until};
+use netdb_tests::{
+    engines::{IMAGE, Machine},
+    node::Node,
+    wait::until,
+};
 
 use crate::{
-    guides::{save, wait_output},
+    guides::{blocks, follow_in, save, wait_output},
     vendor_networks::{resolve, run, start, wait_names, wait_remedies},
 };
 
@@ -19,6 +25,14 @@ const FILE: &str = r#"services:
     networks: [default, front]
   cache: { image: bb, stop_signal: KILL, volumes: [/data], networks: [default, front] }
 networks: { front: { external: true } }
+volumes: { data: {} }
+"#;
+
+const GUIDE: &str = include_str!("../../../docs/guides/move-a-database.md");
+/// The project of the guide. `db` serves the files in its volume.
+const GUIDE_FILE: &str = r#"services:
+  app: { image: bb, stop_signal: KILL, depends_on: [db] }
+  db: { image: bb, stop_signal: KILL, command: [httpd, -f, -h, /data], volumes: ["data:/data"] }
 volumes: { data: {} }
 "#;
 
@@ -59,6 +73,37 @@ async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_hos
     wait_names(b, &["database", "tasks.db", "db-a"], &[&address(a, "database").await]).await;
     run(b, promote).await;
     wait_names(b, &["database", "tasks.db", "db-b"], &[&copy]).await;
+}
+
+#[tokio::test]
+async fn the_guide_moves_a_database_with_its_data_and_leaves_no_copy() {
+    let test = "the_guide_moves_a_database_with_its_data_and_leaves_no_copy";
+    let Some(engines) = start(test).await else { return };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    let [pack, unpack, start_new, remove_old] = blocks(GUIDE).collect::<Vec<_>>()[..] else {
+        panic!("the guide has four code blocks")
+    };
+    save([a, b], "shop/compose.yml", GUIDE_FILE);
+    for (host, service) in [(a, "db"), (b, "app")] {
+        host.docker(&["tag", IMAGE, "busybox"]).await.unwrap();
+        run(host, &format!("netdbctl compose place {service} && docker compose up -d")).await;
+    }
+    run(a, "docker compose exec db sh -c 'echo 42 >/data/row'").await;
+    let read = "docker compose exec app wget -T 2 -qO- db/row";
+    wait_output(b, "shop", read, "42").await;
+    wait_rows(&engines.cluster.nodes[1], &["db"]).await;
+
+    follow_in([a, b], "shop", pack).await;
+    fs::copy(a.folder().join("shop/db.tar"), b.folder().join("shop/db.tar")).unwrap();
+    follow_in([a, b], "shop", unpack).await;
+    let command = unpack.lines().find_map(|it| it.strip_prefix("b# ")).unwrap();
+    assert_eq!(run(b, &format!("! {command}")).await, "row", "existing data is not overwritten");
+    let warnings = run(b, "netdbctl compose place app db --dry-run 2>&1").await;
+    assert!(warnings.contains("netdbctl compose promote db"), "{warnings}");
+    follow_in([a, b], "shop", start_new).await;
+    follow_in([a, b], "shop", remove_old).await;
+    wait_output(b, "shop", read, "42").await;
+    wait_rows(&engines.cluster.nodes[1], &["db"]).await;
 }
 
 /// Waits until a node knows exactly these instances of services.

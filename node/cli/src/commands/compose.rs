@@ -264,6 +264,10 @@ fn print_hosts(
     let is_unplaced =
         facts.place_command.is_none() && !(plan.networks.is_empty() && plan.hosts.is_empty());
     if is_unplaced {
+        for advice in assignment::promotions(facts, None) {
+            writeln!(io.out)?;
+            print(io, &format!("Service {advice}."))?;
+        }
         writeln!(
             io.out,
             "\n`docker compose up` starts all services on this host. To choose its services, run:"

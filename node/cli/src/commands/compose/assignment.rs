@@ -133,6 +133,7 @@ pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut
             ));
         }
     }
+    plan.warnings.extend(promotions(facts, Some(local)).iter().map(|it| format!("service {it}")));
     for name in local {
         let Some(service) = facts.project.services.get(name) else {
             plan.warnings.push(format!(
@@ -152,6 +153,24 @@ pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut
             ));
         }
     }
+}
+
+/// Tells how to move the names of the services that would run here, but whose data is on another host. `local` is `None`
+/// if the project isn't placed on this host.
+pub(super) fn promotions(facts: &Facts, local: Option<&BTreeSet<String>>) -> Vec<String> {
+    let holders = facts.projects.remote_holders(&facts.project.name).filter(|it| {
+        let service = &it.record.service;
+        facts.project.services.contains_key(service) && local.is_none_or(|it| it.contains(service))
+    });
+    let advice = holders.map(|it| {
+        let (service, host) = (shell_word(&it.record.service), &it.host);
+        format!(
+            "{service} has its data on host {host}, and its names lead only there. If you have moved the data to this \
+             host, start the service, and run `netdbctl {} promote {service}`",
+            facts.command
+        )
+    });
+    advice.collect()
 }
 
 /// Refuses to take a service from the host that has its data, unless the user passes `--drop`.
