@@ -6,7 +6,7 @@ use netnode_api::compose::shell_word;
 
 use super::{
     docker::Storage,
-    model::Project,
+    model::{Project, unescape},
     override_file::Owner,
     placement::local_storage,
     plan::{Facts, Plan},
@@ -153,23 +153,25 @@ pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut
     }
 }
 
-/// Refuses to take a service from the host that has its data, unless the user passes `--drop`.
+/// Refuses to take a service from the host that has its data, unless the user passes `--drop`. That includes a service
+/// that an update has added or renamed, because the previous override file let it start here.
 pub(super) fn check_data(
     facts: &Facts,
     local: &BTreeSet<String>,
-    request: &PlaceServices,
+    dropped: &[String],
     storage: &Storage,
 ) -> Vec<String> {
+    let known = facts.projects.own(&facts.project.name).map(|it| &it.services);
     let leaves = |name: &&String| {
-        facts.placed_services().is_none_or(|it| it.contains(*name))
-            && !local.contains(*name)
-            && !request.drop.contains(name)
+        let could_run = facts.placed_services().is_none_or(|it| it.contains(*name))
+            || known.is_some_and(|it| !it.contains_key(*name));
+        could_run && !local.contains(*name) && !dropped.contains(name)
     };
     let refusal = |name: &String| {
         Some(format!(
-            "service {name} has data on this host ({}), which doesn't move to another host. Add the service to the \
-             list. To take it off this host anyway, add `--drop {}`; `docker compose up --remove-orphans` then removes \
-             its container",
+            "service {name} has data on this host ({}), which doesn't move to another host. Name it with this host's \
+             other services in `netdbctl compose place`. To take it off this host anyway, pass `--drop {}` to that \
+             command; `docker compose up --remove-orphans` then removes its container",
             data_of(facts, name, storage)?,
             shell_word(name)
         ))
@@ -189,7 +191,7 @@ fn data_of(facts: &Facts, name: &str, storage: &Storage) -> Option<String> {
             Some(volume) => {
                 storage.volumes.contains(&volume.name).then(|| format!("volume {}", volume.name))
             }
-            None => has_run.then(|| mount.source.display().to_string()),
+            None => has_run.then(|| unescape(&mount.source.to_string_lossy())),
         });
     found.next().or_else(|| {
         storage.with_anonymous_volume.contains(name).then(|| "an anonymous volume".into())

@@ -53,16 +53,16 @@ pub(super) async fn prepare(
     assignment::check_version(&docker::run(&["compose", "version", "--short"])?)
         .map_err(Failure::Failed)?;
     assignment::check_services(facts, &services, plan);
-    if let Some(request) = request {
-        let storage = docker::storage(&project.name)?;
-        plan.obstacles.extend(assignment::check_data(facts, &services, request, &storage));
-        let orphans = Vec::from_iter(&storage.services - &services).join(", ");
-        plan.warnings.extend((!orphans.is_empty()).then(|| {
-            format!(
-                "this host still has containers of {orphans}. To remove them, add `--remove-orphans` to `docker compose up`"
-            )
-        }));
-    }
+    let (storage, dropped) =
+        (docker::storage(&project.name)?, request.map_or(&[][..], |it| &it.drop));
+    plan.obstacles.extend(assignment::check_data(facts, &services, dropped, &storage));
+    let orphans = storage.services.difference(&services);
+    let orphans = assignment::words(orphans.filter(|it| project.services.contains_key(*it)));
+    plan.warnings.extend((!orphans.is_empty()).then(|| {
+        format!(
+            "this host still has containers of {orphans}. To remove them, add `--remove-orphans` to `docker compose up`"
+        )
+    }));
     if plan.obstacles.is_empty() {
         let text = override_file::render(project, &services, &owner, &Addresses::new());
         let (merged, _) = sources.read(Some(&text)).map_err(|why| {

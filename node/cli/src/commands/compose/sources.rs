@@ -211,10 +211,11 @@ impl<'a> Sources<'a> {
     }
 }
 
-/// The path relative to the working directory, if it is below that directory.
+/// The path relative to the working directory, if the file is in that directory.
 pub(super) fn shown(path: &Path) -> String {
     let here = env::current_dir().unwrap_or_default();
-    path.strip_prefix(here).unwrap_or(path).display().to_string()
+    let name = path.file_name().filter(|_| path.parent() == Some(&here));
+    name.map_or(path, Path::new).display().to_string()
 }
 
 /// Resolves the directory, because the file itself may be missing.

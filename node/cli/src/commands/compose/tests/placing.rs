@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use netnode_api::compose::{Instance, OnHost, Placement};
+use netnode_api::compose::{Instance, OnHost, Participation, Placement};
 use serde_json::{Value, from_value, json};
 
 use crate::{
@@ -147,7 +147,7 @@ fn a_divided_group_is_refused_and_data_on_two_hosts_is_a_warning() {
 #[test]
 fn a_service_with_data_on_this_host_leaves_only_with_drop() {
     let refused = |facts: &Facts, storage: &Storage, drop| -> Vec<String> {
-        let all = assignment::check_data(facts, &names("web"), &request("web", drop), storage);
+        let all = assignment::check_data(facts, &names("web"), &names::<Vec<_>>(drop), storage);
         all.iter().map(|it| it.split(' ').nth(1).unwrap().to_owned()).collect()
     };
     let (mut facts, empty) = (shop(&[]), Storage::default());
@@ -162,6 +162,15 @@ fn a_service_with_data_on_this_host_leaves_only_with_drop() {
     assert_eq!(refused(&facts, &running, ""), ["cache", "db", "files"]);
     assert_eq!(refused(&facts, &running, "db cache"), ["files"]);
     assert_eq!(refused(&shop(&[("b", "web files")]), &running, ""), ["files"]);
+    let mut updated = shop(&[("b", "web")]);
+    let mut record = Participation {
+        project: "shop".into(),
+        services: facts.project.identity(),
+        ..Participation::default()
+    };
+    record.services.remove("db");
+    updated.projects.participants.push(OnHost { is_self: true, record, ..OnHost::default() });
+    assert_eq!(refused(&updated, &running, ""), ["db"], "the update has added db");
     let record =
         Instance { project: "shop".into(), service: "files".into(), ..Instance::default() };
     facts.projects.instances.push(OnHost { is_self: true, record, ..OnHost::default() });
