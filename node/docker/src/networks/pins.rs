@@ -129,7 +129,7 @@ fn unused_pin_note(
     let ((name, on), unused) = (attached.first()?, pin.chosen.iter().find(|it| !is_used(*it))?);
     let remedy = if on.asks_for(*unused) {
         format!(
-            "Another container had it, which `netdbctl find {unused}` shows. Then run `docker restart {}`",
+            "Stop any container that `netdbctl find {unused}` shows, and run `docker restart {}`",
             shell_word(name)
         )
     } else {
