@@ -392,6 +392,7 @@ impl SandboxNames {
         if let Resolution::Cluster(name) = &resolution
             && let Some((network, plain)) = scope.view.kept_for_data(name)
             && scope.awaited.is_none()
+            && scope.recreated().view.kept_for_data(name).is_some()
         {
             let container = scope.resolver().map(|it| it.name());
             self.store.askers.record((network, plain), &self.path, container);

@@ -59,8 +59,13 @@ fn switches(all: Vec<(String, SharedName)>) -> Vec<Finding> {
     let finding = |(mut containers, shared): (Vec<String>, SharedName)| {
         containers.sort();
         let Fault { what, advice, .. } = shared_names::switch(&containers, &shared);
-        let mut services = shared.now.contest.winners().chain(shared.recreated.contest.winners());
-        let is_fault = services.any(|it| it.has_data);
+        let SharedName { now, recreated, .. } = &shared;
+        let mut services = now.contest.winners().chain(recreated.contest.winners());
+        // A container outside the projects, which may never use the name, only loses some of its servers.
+        let is_narrowed = !recreated.contest.is_own
+            && recreated.local.is_empty()
+            && recreated.services().is_subset(&now.services());
+        let is_fault = !is_narrowed && services.any(|it| it.has_data);
         Finding { is_fault, ..fault(Cause::Container, format!("{what}. {advice}")) }
     };
     groups.into_values().map(finding).collect()

@@ -50,6 +50,7 @@ fn add_losers(
         let is_lost = match kind {
             Kind::Name => record.name != holder.record.name,
             Kind::Alias if selection.holder().is_some() => true,
+            Kind::Container if selection.target.is_some_and(|it| !is_empty(&it.record)) => true,
             _ => selection.only.is_some_and(|only| !only.includes(service)),
         };
         if is_lost {

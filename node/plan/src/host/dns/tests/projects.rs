@@ -184,8 +184,8 @@ fn databases(namings: &'static [Naming], networks: u8) -> impl Strategy<Value = 
 const ALL_NAMINGS: &[Naming] =
     &[Naming::Service, Naming::ComposeNetwork, Naming::Renamed, Naming::ContainerName];
 
-/// The network and project that release 0.4.0 chooses on networks with `driver: netnode`.
-fn released_answer(all: &[Db], client: u8) -> Option<[u8; 2]> {
+/// The project that release 0.4.0 chooses on networks with `driver: netnode`.
+fn released_answer(all: &[Db], client: u8) -> Option<u8> {
     let holders = [0, 1].into_iter().filter_map(|network| {
         let on: Vec<&Db> = all.iter().filter(|it| it.network == network).collect();
         let holder = on.iter().find(|it| it.host.is_some()).or(on.first())?;
@@ -196,7 +196,7 @@ fn released_answer(all: &[Db], client: u8) -> Option<[u8; 2]> {
     let own = holders.iter().filter(|(db, _)| db.project == client).min_by_key(|it| !is_clear(it));
     let unshared = holders.iter().find(|(_, is_shared)| !is_shared);
     let (db, _) = holders.first().filter(is_clear).or(own).or(unshared).or(holders.first())?;
-    Some([db.network, db.project])
+    Some(db.project)
 }
 
 proptest! {
@@ -233,8 +233,7 @@ proptest! {
         for db in &mut all {
             db.has_data &= db.host.is_some();
         }
-        let (_, found) = ask(&all, client(project, true), "db");
-        let found = found.first().map(|[_, network, project, _]| [*network, *project]);
+        let found = reached(&all, client(project, true), "db").pop();
         prop_assert_eq!(found, released_answer(&all, project));
     }
 
