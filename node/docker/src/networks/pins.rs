@@ -105,8 +105,11 @@ pub(crate) async fn notes(env: &Env, containers: &[ContainerSummary]) -> Result<
     }
     let projects = env.node.projects().await?;
     let notes = projects.own_pins().filter_map(|pin| {
-        let is_on_network =
-            |id: &str| env.state.project_network(id).is_some_and(|it| it == pin.network);
+        let is_on_network = |id: &str| {
+            env.state
+                .network(id)
+                .is_some_and(|it| it.cluster_id().is_some_and(|it| *it == pin.network))
+        };
         unused_pin_note(pin, containers, is_on_network)
     });
     Ok(notes.collect())

@@ -117,7 +117,7 @@ impl Service {
         let usages = usage_table::usages(env, &format!("{}/", self.name)).await?;
         let own = &env.local_node().await?.id;
         let mut nodes = self.networks.iter().flat_map(|it| usages.nodes(&self.name, it));
-        Ok(nodes.any(|node| node != *own))
+        Ok(nodes.any(|node| *own != node))
     }
 }
 
