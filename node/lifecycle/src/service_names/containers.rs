@@ -43,6 +43,8 @@ pub fn record(
     let copied = projects.copies().filter(|(_, first)| first.is_self);
     let copied: BTreeSet<_> = copied.map(|(_, it)| key(&it.record)).collect();
     for (id, row) in &stored {
+        let moved = on_replaced_networks(projects, row, now_us);
+        let row = moved.as_ref().unwrap_or(row);
         let mut idle =
             containers.iter().map(|it| &it.instance).filter(|it| key(it) == *id).peekable();
         let kept = if idle.peek().is_some() {
@@ -51,11 +53,11 @@ pub fn record(
             uses_network(projects, row).then(|| Instance {
                 is_lasting,
                 is_removed: false,
-                ..(*row).clone()
+                ..row.clone()
             })
         } else {
             outlasts_container(projects, row, copied.contains(id))
-                .then(|| Instance { is_removed: true, ..(*row).clone() })
+                .then(|| Instance { is_removed: true, ..row.clone() })
         };
         if let Some(kept) = kept {
             wanted.entry(id.clone()).or_insert(kept);
@@ -79,10 +81,19 @@ fn uses_network(projects: &Projects, row: &Instance) -> bool {
     row.networks.iter().any(|id| projects.takes_part(id))
 }
 
+/// The row of lasting data on the project's present networks, if those have replaced all of its networks. It is ranked as
+/// a new row, so that it takes the names from no other host.
+fn on_replaced_networks(projects: &Projects, row: &Instance, now_us: i64) -> Option<Instance> {
+    let own =
+        projects.own(&row.project).filter(|_| row.is_lasting && !uses_network(projects, row))?;
+    let moved = Instance { networks: own.networks.clone(), ..row.clone() };
+    Some(Instance { rank: projects.rank(&moved, now_us), ..moved })
+}
+
 /// Whether this host keeps a service's names after `docker compose down` or a prune. It does if the data remains here.
 /// Without such data, it keeps them only from a copy that it already knew, and a copy that appears later is a move.
 fn outlasts_container(projects: &Projects, row: &Instance, is_copied: bool) -> bool {
-    let is_first = projects.ranking(row).first().is_some_and(|it| it.is_self);
+    let is_first = projects.ranking(row).first().is_none_or(|it| it.is_self);
     let keeps_data = row.is_lasting && is_first && uses_network(projects, row);
     projects.own(&row.project).is_some() && (keeps_data || (row.has_copy && is_copied))
 }
@@ -155,6 +166,18 @@ mod tests {
         };
         assert_eq!(writes(true), [Write::Instance("a".into(), db(5, true))]);
         assert_eq!(writes(false), [Write::EraseInstance("a".into(), db(5, false))]);
+    }
+
+    #[test]
+    fn data_keeps_its_names_on_a_replaced_network_unless_another_host_has_them_there() {
+        let old = Instance { networks: ["removed".into()].into(), ..db(1, true) };
+        let writes = |other: Option<Instance>| {
+            let rows = [on("a", old.clone())].into_iter().chain(other.map(|it| on("b", it)));
+            record(&projects(true, rows.collect()), &"a".into(), &[], 7)
+        };
+        let moved = Instance { is_removed: true, ..db(7, true) };
+        assert_eq!(writes(None), [Write::Instance("a".into(), moved)]);
+        assert_eq!(writes(Some(db(5, true))), [Write::EraseInstance("a".into(), old.clone())]);
     }
 
     #[test]
