@@ -29,7 +29,7 @@ const ADDRESS_FORMAT: &str = "{{$service := index .Config.Labels \"com.docker.co
 type Containers = BTreeMap<(String, String), BTreeSet<IpAddr>>;
 
 /// A change of this host's pins for a project.
-pub(super) struct Change<'a> {
+pub(super) struct PinUpdate<'a> {
     facts: &'a Facts,
     services: &'a BTreeSet<String>,
     /// The existing pins, except those of removed networks.
@@ -38,7 +38,7 @@ pub(super) struct Change<'a> {
     containers: Containers,
 }
 
-impl<'a> Change<'a> {
+impl<'a> PinUpdate<'a> {
     /// Plans the pins of the placed `services`. Unless `is_enabled`, they get none.
     pub(super) fn new(
         facts: &'a Facts,

@@ -108,7 +108,7 @@ impl Pending {
             has_no_pins: *has_no_pins,
         };
         let previous = facts.projects.own_placement(&owner.project);
-        let pins = pins::Change::new(facts, plan, services, !has_no_pins)?;
+        let pins = pins::PinUpdate::new(facts, plan, services, !has_no_pins)?;
         let addresses = pins.reserve(client, plan, is_dry_run).await?;
         if !is_dry_run && previous != Some(&row) {
             client.store(&owner.host_id, &row).await?;
