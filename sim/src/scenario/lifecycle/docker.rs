@@ -168,7 +168,7 @@ impl Lab<'_> {
             (it.is_running, it.endpoint) = (true, endpoint);
         }
         if let Some(network) = endpoint {
-            self.history.attached(network);
+            self.history.attached(host, project, network);
         }
         Ok(self.check_host(host)?)
     }

@@ -53,6 +53,8 @@ pub(super) struct History {
     names: Option<Names>,
     /// Whether a command or a restore may have moved the names since all hosts last agreed.
     may_have_moved: bool,
+    /// The hosts that have started the service since all hosts last agreed.
+    started: BTreeSet<usize>,
     /// The networks of which each host has ever learned.
     learned: BTreeSet<(usize, NetworkId)>,
     removed: BTreeSet<NetworkId>,
@@ -150,7 +152,8 @@ impl History {
     }
 
     /// Records that a container starts, possibly on a network whose removal has not reached its host.
-    pub(super) fn attached(&mut self, network: NetworkId) {
+    pub(super) fn attached(&mut self, host: usize, project: Project, network: NetworkId) {
+        self.started.extend((project == Project::Shop).then_some(host));
         self.excused.extend(self.removed.get(&network));
     }
 }
@@ -206,19 +209,7 @@ impl Lab<'_> {
                 format!("n{host} has recreated {network} without {rule:?}")
             })?;
         }
-        if self.history.names.is_none()
-            && !self.history.may_have_moved
-            && self.hosts[host].docker.is_running(Project::Shop)
-        {
-            self.history.names =
-                copied(replica.projects(), |it| it.is_self && it.record.original.is_some());
-        }
-        if let Some(Names::Copied(_, copy)) =
-            self.history.names.filter(|_| !self.history.may_have_moved)
-        {
-            let holds = copy != host || !self.holders(host).contains(&host);
-            self.ensure(NAMES_STAY, holds, || format!("the copy on n{host} has got the names"))?;
-        }
+        self.check_copy(host)?;
         // A bound row that arrives alone can be followed at once by its deletion, before the named row arrives.
         let is_named = |(project, rule): &Rule| {
             let mut named = replica
@@ -233,6 +224,27 @@ impl Lab<'_> {
         self.history.known.extend(known.map(|rule| (host, rule)));
         self.history.learned.extend(replica.tables.catalog().iter().map(|(id, _)| (host, id)));
         Ok(())
+    }
+
+    /// Checks that a host which knows that it runs a copy doesn't get the names.
+    fn check_copy(&mut self, host: usize) -> Outcome {
+        let replica = self.replica(host);
+        let (projects, history) = (replica.projects(), &mut self.history);
+        // A third host may have started the service even earlier, behind a partition.
+        let is_known =
+            |of: &usize| projects.instances.iter().any(|it| it.host_id == of.to_string());
+        if history.names.is_none()
+            && !history.may_have_moved
+            && history.started.iter().all(is_known)
+            && self.hosts[host].docker.is_running(Project::Shop)
+        {
+            history.names = copied(projects, |it| it.is_self && it.record.original.is_some());
+        }
+        let Some(Names::Copied(_, copy)) = history.names.filter(|_| !history.may_have_moved) else {
+            return Ok(());
+        };
+        let holds = copy != host || !self.holders(host).contains(&host);
+        self.ensure(NAMES_STAY, holds, || format!("the copy on n{host} has got the names"))
     }
 
     /// Checks that the plugin may remove a Docker network. A stopped container would never start again.
@@ -350,6 +362,7 @@ impl History {
             (0..hosts).flat_map(|host| self.rules.keys().map(move |rule| (host, rule.clone())));
         (self.known, self.absent) = of_hosts.partition(|(_, rule)| rules.contains(rule));
         self.may_have_moved = false;
+        self.started.clear();
         self.inherited.clear();
         self.removing.clear();
         self.adding.clear();
