@@ -89,7 +89,7 @@ async fn the_guide_moves_a_database_with_its_data_and_leaves_no_copy() {
         run(host, &format!("netdbctl compose place {service} && docker compose up -d")).await;
     }
     run(a, "docker compose exec db sh -c 'echo 42 >/data/row'").await;
-    let read = "docker compose exec app wget -T 2 -qO- db/row";
+    let read = "docker compose exec app timeout 4 wget -qO- db/row";
     wait_output(b, "shop", read, "42").await;
     wait_rows(&engines.cluster.nodes[1], &["db"]).await;
 

@@ -7,7 +7,7 @@ use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, EndpointState},
     hosts::{AllEndpoints, HostEndpoint},
-    values::CONTAINER_NAMES_LABEL,
+    values::{CONTAINER_NAMES_LABEL, OTHER_NAMES_LABEL},
 };
 use netnode_docker::{FoundContainer, Usages};
 use netnode_plan::{
@@ -220,8 +220,8 @@ impl Container {
 
 /// The names of a service in DNS.
 pub(super) fn service_names(service: &ServiceRecord) -> impl Iterator<Item = &str> {
-    let of_containers = service.labels.get(CONTAINER_NAMES_LABEL).into_iter();
-    let of_containers = of_containers.flat_map(|it| it.split_terminator(','));
+    let lists = [CONTAINER_NAMES_LABEL, OTHER_NAMES_LABEL].map(|it| service.labels.get(it));
+    let of_containers = lists.into_iter().flatten().flat_map(|it| it.split_terminator(','));
     [service.name.as_str()].into_iter().chain(service.aliases()).chain(of_containers)
 }
 
