@@ -57,8 +57,8 @@ pub(super) async fn explain(checks: &Checks<'_>, name: &str) -> Option<Elsewhere
     let is_in_project = is_own(project);
     let caution = match (source.project(), project) {
         (Some(own), Some(other)) if own != other => Some(format!(
-            "That {name} belongs to project {other}, not to {own}. Check that {own} has started its own {name}.{} If you \
-             do mean the other project:",
+            "That {name} belongs to project {other}, not to {own}. Check that {own} has started its own {name}.{} \
+             If you do mean the other project:",
             cluster.absent_host_advice().map(|it| format!(" {it}")).unwrap_or_default()
         )),
         (Some(own), _) if is_in_project && listed => {

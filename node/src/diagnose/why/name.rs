@@ -227,7 +227,7 @@ async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) 
 }
 
 /// Explains a `resolv.conf` that lists `servers` before netnode's resolver. `is_shared` is set if the name is on one of
-/// the source's networks. A VPN client may have written the file, so the advice must keep external lookups on `servers`.
+/// the source's networks. A VPN client may have written the file, so external lookups must stay on `servers`.
 fn explain_other_resolver(checks: &Checks<'_>, servers: &str, is_shared: bool) -> Step {
     let Checks { cluster, source, .. } = checks;
     let ours = cluster.context.dns.listen();
@@ -248,8 +248,8 @@ fn explain_other_resolver(checks: &Checks<'_>, servers: &str, is_shared: bool) -
         "Check that resolver. If it belongs to a VPN, check that the tunnel is up.".to_owned()
     } else if is_docker {
         format!(
-            "If that resolver belongs to a VPN, first pass its address with `dns:` or `--dns`, so that external lookups \
-             still use it. Then {restore}."
+            "If that resolver belongs to a VPN, first pass its address with `dns:` or `--dns`, so that external \
+             lookups still use it. Then {restore}."
         )
     } else {
         format!(
