@@ -43,8 +43,7 @@ pub fn record(
     let copied = projects.copies().filter(|(_, first)| first.is_self);
     let copied: BTreeSet<_> = copied.map(|(_, it)| key(&it.record)).collect();
     for (id, row) in &stored {
-        let moved = on_replaced_networks(projects, row, now_us);
-        let row = moved.as_ref().unwrap_or(row);
+        let row = &on_present_networks(projects, row, now_us);
         let mut idle =
             containers.iter().map(|it| &it.instance).filter(|it| key(it) == *id).peekable();
         let kept = if idle.peek().is_some() {
@@ -81,13 +80,17 @@ fn uses_network(projects: &Projects, row: &Instance) -> bool {
     row.networks.iter().any(|id| projects.takes_part(id))
 }
 
-/// The row of lasting data on the project's present networks, if those have replaced all of its networks. It is ranked as
-/// a new row, so that it takes the names from no other host.
-fn on_replaced_networks(projects: &Projects, row: &Instance, now_us: i64) -> Option<Instance> {
-    let own =
-        projects.own(&row.project).filter(|_| row.is_lasting && !uses_network(projects, row))?;
-    let moved = Instance { networks: own.networks.clone(), ..row.clone() };
-    Some(Instance { rank: projects.rank(&moved, now_us), ..moved })
+/// A stored row with the project's present networks. If those have replaced all of its networks, only the holder of lasting
+/// data follows. Its row is then ranked as a new row, so that it takes the names from no other host.
+fn on_present_networks(projects: &Projects, row: &Instance, now_us: i64) -> Instance {
+    match projects.own(&row.project) {
+        Some(_) if uses_network(projects, row) => projects.with_project_networks(row),
+        Some(own) if row.is_lasting && row.original.is_none() => {
+            let moved = Instance { networks: own.networks.clone(), ..row.clone() };
+            Instance { rank: projects.rank(&moved, now_us), ..moved }
+        }
+        _ => row.clone(),
+    }
 }
 
 /// Whether this host keeps a service's names after `docker compose down` or a prune. It does if the data remains here.
@@ -178,6 +181,22 @@ mod tests {
         let moved = Instance { is_removed: true, ..db(7, true) };
         assert_eq!(writes(None), [Write::Instance("a".into(), moved)]);
         assert_eq!(writes(Some(db(5, true))), [Write::EraseInstance("a".into(), old.clone())]);
+    }
+
+    #[test]
+    fn without_a_container_the_holder_follows_a_new_network_but_a_copy_does_not() {
+        let mut all = projects(true, [on("a", db(1, true))].into());
+        all.participants[0].record.networks.insert("new".into());
+        let networks = all.participants[0].record.networks.clone();
+        let widened = Instance { networks, is_removed: true, ..db(1, true) };
+        assert_eq!(record(&all, &"a".into(), &[], 7), [Write::Instance("a".into(), widened)]);
+
+        let (networks, original) = (["removed".into()].into(), Some(("b".into(), 0)));
+        let copy = Instance { networks, original, ..db(1, true) };
+        let stopped = [DataContainer { instance: db(0, true), is_running: false }];
+        let writes =
+            record(&projects(true, [on("a", copy.clone())].into()), &"a".into(), &stopped, 7);
+        assert_eq!(writes, [Write::EraseInstance("a".into(), copy)]);
     }
 
     #[test]
