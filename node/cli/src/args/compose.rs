@@ -36,7 +36,7 @@ pub(crate) struct Files {
     pub(crate) project_directory: Option<String>,
 }
 
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct PlaceServices {
     /// All services that run on this host (default: the current ones)
     #[arg(value_name = "SERVICE")]

@@ -72,6 +72,8 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         projects,
         docker: docker::networks()?,
     };
+    let request = request.map(|it| assignment::with_earlier_options(&facts, it));
+    let request = request.as_ref();
     let services = assignment::choose(&facts, request)?;
     facts.place_command =
         services.as_ref().map(|it| assignment::command(&facts.project, it, request));
@@ -80,6 +82,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         let (compose, word) = (&facts.command, shell_word(profile));
         format!("the services and networks of profile {profile} are skipped, because `docker {compose} --profile {word} config` fails")
     }));
+    plan.obstacles.extend(assignment::check_profiles(&facts, !unread_profiles.is_empty()));
     let pending =
         place::prepare(client, (&facts, &sources), (services, request), &mut plan).await?;
     if plan.obstacles.is_empty() && !plan.networks.is_empty() && !options.dry_run {
@@ -88,7 +91,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     let mut printed = None;
     if let Some(pending) = pending.filter(|_| plan.obstacles.is_empty()) {
         let text = pending.save(client, &facts, &mut plan, options.dry_run).await?;
-        printed = request.is_some_and(|it| it.print).then_some(text);
+        printed = request.is_some_and(|it| it.print && !options.json).then_some(text);
     }
     report(io, &options, &facts, plan, printed)
 }

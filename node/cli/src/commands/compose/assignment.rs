@@ -45,6 +45,37 @@ pub(super) fn choose(
     Ok(Some(current.iter().filter(|it| is_known(it) && !drop.contains(it)).cloned().collect()))
 }
 
+/// Without service names, `place` changes the existing placement, and so keeps its `--print`. With `--drop`, it also keeps
+/// `--no-pins`.
+pub(super) fn with_earlier_options(facts: &Facts, request: &PlaceServices) -> PlaceServices {
+    let mut request = request.clone();
+    if let Some(own) = facts.projects.own_placement(&facts.project.name)
+        && request.services.is_empty()
+    {
+        request.print |= own.file.is_empty();
+        request.no_pins |= own.has_no_pins && !request.drop.is_empty();
+    }
+    request
+}
+
+/// Refuses to rewrite the override file while a placed service may be in a profile that can't be read. The new file
+/// wouldn't remove that service.
+pub(super) fn check_profiles(facts: &Facts, has_unread_profiles: bool) -> Option<String> {
+    facts.placed_services().filter(|_| has_unread_profiles)?;
+    let all = facts.projects.placements.iter().filter(|it| it.record.project == facts.project.name);
+    let placed = all.flat_map(|it| &it.record.services);
+    let missing: BTreeSet<_> =
+        placed.filter(|it| !facts.project.services.contains_key(*it)).collect();
+    (!missing.is_empty()).then(|| {
+        format!(
+            "Compose can't read a profile, and the placed services {} are missing, so nothing was changed. Run \
+             `docker {} --profile '*' config`, and correct the error",
+            words(missing),
+            facts.command
+        )
+    })
+}
+
 /// The words after `netdbctl compose` that place these services.
 pub(super) fn command(
     project: &Project,

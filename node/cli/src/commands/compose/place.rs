@@ -55,6 +55,9 @@ pub(super) async fn prepare(
     assignment::check_version(&docker::run(&["compose", "version", "--short"])?)
         .map_err(Failure::Failed)?;
     assignment::check_services(facts, &services, plan);
+    if request.is_none() {
+        plan.obstacles.extend(other_file(facts, &target));
+    }
     let (storage, dropped) =
         (docker::storage(&project.name)?, request.map_or(&[][..], |it| &it.drop));
     plan.obstacles.extend(assignment::check_data(facts, &services, dropped, &storage));
@@ -88,6 +91,23 @@ pub(super) async fn prepare(
     let was_unpinned = facts.projects.own_placement(&project.name).is_some_and(|it| it.has_no_pins);
     let has_no_pins = request.map_or(was_unpinned, |it| it.no_pins);
     Ok(Some(Pending { owner, services, has_no_pins, target }))
+}
+
+/// Refuses to update a placement from other Compose files, which would release the pins that its override file asks for.
+fn other_file(facts: &Facts, target: &Target) -> Option<String> {
+    let file = Path::new(&facts.projects.own_placement(&facts.project.name)?.file);
+    let content = Content::of(file);
+    let is_other = content.generated().is_some_and(|it| it.owner.project == facts.project.name)
+        && file.canonicalize().ok() != target.path.canonicalize().ok();
+    is_other.then(|| {
+        format!(
+            "project {} is placed with {}, which these Compose files don't use, so nothing was changed. Pass the same \
+             options as to `place`. To use these files instead, run `netdbctl {} place`",
+            facts.project.name,
+            file.display(),
+            facts.command
+        )
+    })
 }
 
 impl Pending {

@@ -266,3 +266,29 @@ fn undo_removes_only_the_unedited_files_of_its_project() {
     assert!(removed.starts_with("Removed") && removed.contains("/own,"), "{removed}");
     assert!(kept.starts_with("Kept") && kept.contains("/edited,"), "{kept}");
 }
+
+#[test]
+fn place_without_names_keeps_the_earlier_options() {
+    let mut facts = shop(&[("b", "web cache")]);
+    facts.projects.placements[0].record.file.clear();
+    facts.projects.placements[0].record.has_no_pins = true;
+    for (services, drop, kept) in
+        [("", "", (true, false)), ("", "cache", (true, true)), ("web", "", (false, false))]
+    {
+        let request = PlaceServices {
+            services: names(services),
+            drop: names(drop),
+            ..PlaceServices::default()
+        };
+        let request = assignment::with_earlier_options(&facts, &request);
+        assert_eq!((request.print, request.no_pins), kept, "{services}, {drop}");
+    }
+}
+
+#[test]
+fn an_unreadable_profile_is_refused_only_if_it_may_have_a_placed_service() {
+    let refuses = |placed, is_unread| {
+        assignment::check_profiles(&shop(&[("a", placed), ("b", "web")]), is_unread).is_some()
+    };
+    assert!(refuses("db gpu", true) && !refuses("db gpu", false) && !refuses("db", true));
+}
