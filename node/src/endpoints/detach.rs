@@ -182,8 +182,10 @@ impl Endpoints {
         &self,
         id: EndpointId,
     ) -> Result<Option<Removed>, DetachError> {
-        let removed =
-            self.planning.request(|reply| Command::Edit(Edit::RemoveEnded { id, reply })).await??;
+        // During `docker restart`, netnode can notice the end of the sandbox before Docker deletes the endpoint.
+        let may_restart = self.gate.is_open();
+        let edit = |reply| Command::Edit(Edit::RemoveEnded { id, may_restart, reply });
+        let removed = self.planning.request(edit).await??;
         self.planning.replan().await?;
         Ok(removed)
     }

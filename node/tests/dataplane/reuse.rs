@@ -62,7 +62,13 @@ fn a_docker_address_is_reused_only_after_a_single_release_and_never_after_a_rest
     let stop = |daemon: &Daemon, name: &str| {
         daemon.ask(daemon.client.detach_endpoint("shop", name)).unwrap();
     };
+    // The sandbox of a restarting container can end before Docker deletes the endpoint.
+    let sandbox = lab.namespace("restarting");
+    let first = addresses(&daemon.attach("shop", "restarting", &sandbox))[0];
+    lab.remove_namespace(&sandbox);
+    until("the endpoint is removed", || names(&daemon).is_empty());
     let mut used = vec![start(&daemon, "a"), start(&daemon, "b")];
+    assert_eq!(used[0], first);
     stop(&daemon, "b");
     assert_eq!(start(&daemon, "c"), used[1]);
     stop(&daemon, "a");

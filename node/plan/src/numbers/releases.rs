@@ -32,7 +32,7 @@ pub struct Release {
     pub addresses: Vec<IpAddr>,
     /// The time of the release by the host's clock, in seconds since the Unix epoch.
     pub at_s: u64,
-    /// Whether the container may be restarting. It is false if the sandbox had disappeared, as in a power cut. It is
+    /// Whether the container may be restarting. It is false if it ended while netnode was down, as in a power cut. It is
     /// not stored, so that no release from before a boot qualifies.
     #[serde(skip)]
     pub may_restart: bool,

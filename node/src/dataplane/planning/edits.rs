@@ -42,8 +42,8 @@ pub(crate) enum Edit {
     /// interface for external traffic), if the container needs one after losing this endpoint.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
     /// Removes an endpoint whose sandbox no longer exists, even if the disk can't be written. That is safe, because the
-    /// next start would remove the endpoint again.
-    RemoveEnded { id: EndpointId, reply: RemoveReply },
+    /// next start would remove the endpoint again. `may_restart` is false if the sandbox ended before netnode started.
+    RemoveEnded { id: EndpointId, may_restart: bool, reply: RemoveReply },
 }
 
 /// Why an endpoint was not added.
@@ -139,15 +139,15 @@ impl Planning {
                     Err(taken) => drop(reply.send(Err(taken.into()))),
                 },
                 Edit::Remove { id, link, reply } => {
-                    removed.push((reply, self.remove(&mut locals, id, link.map(|link| *link))));
+                    let entry = self.remove(&mut locals, id, link.map(|link| *link));
+                    removed.push((reply, entry.inspect(|it| self.remember(&it.local, true))));
                 }
-                Edit::RemoveEnded { id, reply } => {
-                    removed.push((reply, self.remove(&mut locals, id, None)));
+                Edit::RemoveEnded { id, may_restart, reply } => {
+                    let entry = self.remove(&mut locals, id, None);
+                    removed
+                        .push((reply, entry.inspect(|it| self.remember(&it.local, may_restart))));
                 }
             }
-        }
-        for Removed { local, .. } in removed.iter().flat_map(|(_, entry)| entry) {
-            self.remember(local, !is_forced);
         }
         let of_removed = removed.iter().flat_map(|(_, entry)| entry).flat_map(|entry| &entry.freed);
         let freed: Freed =
@@ -168,7 +168,7 @@ impl Planning {
         }
     }
 
-    /// Records the addresses of a removed endpoint. `may_restart` is false if its sandbox had disappeared.
+    /// Records the addresses of a removed endpoint.
     fn remember(&self, local: &Local, may_restart: bool) {
         let (store, network) = (&self.stored.store, local.network);
         // The history is searched by name, and Docker reveals the name only after it has requested the addresses.
