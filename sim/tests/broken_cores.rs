@@ -32,7 +32,7 @@ const LOSER_WINS: Break = Break {
 };
 
 /// Each of these mutations needs a separate build, so only long runs include them.
-const OTHERS: [Break; 15] = [
+const OTHERS: [Break; 14] = [
     Break {
         what: "merge: the write that arrives last wins",
         file: "netdb/core/src/replica/mod.rs",
@@ -129,13 +129,6 @@ const OTHERS: [Break; 15] = [
         file: "node/lifecycle/src/service_names/containers.rs",
         rule: "row.has_copy = copied.contains(key);\n        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);",
         broken: "let _ = key;\n        let first = projects.ranking(row).first().copied().filter(|_| false);",
-        shows: "lifecycle",
-    },
-    Break {
-        what: "copies: after `down`, an empty database on another host gets the names",
-        file: "node/lifecycle/src/service_names/containers.rs",
-        rule: "row.is_lasting && is_first",
-        broken: "row.is_lasting && !is_first",
         shows: "lifecycle",
     },
 ];

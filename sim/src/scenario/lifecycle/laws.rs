@@ -209,7 +209,7 @@ impl Lab<'_> {
                 format!("n{host} has recreated {network} without {rule:?}")
             })?;
         }
-        self.check_copy(host)?;
+        self.check_holder(host)?;
         // A bound row that arrives alone can be followed at once by its deletion, before the named row arrives.
         let is_named = |(project, rule): &Rule| {
             let mut named = replica
@@ -226,8 +226,8 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Checks that a host which knows that it runs a copy doesn't get the names.
-    fn check_copy(&mut self, host: usize) -> Outcome {
+    /// Checks that a host keeps the names with its data, and that a host which knows that it runs a copy doesn't get them.
+    fn check_holder(&mut self, host: usize) -> Outcome {
         let replica = self.replica(host);
         let (projects, history) = (replica.projects(), &mut self.history);
         // A third host may have started the service even earlier, behind a partition.
@@ -240,11 +240,13 @@ impl Lab<'_> {
         {
             history.names = copied(projects, |it| it.is_self && it.record.original.is_some());
         }
-        let Some(Names::Copied(_, copy)) = history.names.filter(|_| !history.may_have_moved) else {
-            return Ok(());
+        let must_hold = match history.names.filter(|_| !history.may_have_moved) {
+            Some(Names::Copied(_, copy)) if copy == host => false,
+            Some(Names::WithData(first)) if first == host => true,
+            _ => return Ok(()),
         };
-        let holds = copy != host || !self.holders(host).contains(&host);
-        self.ensure(NAMES_STAY, holds, || format!("the copy on n{host} has got the names"))
+        let holds = self.holders(host).contains(&host);
+        self.ensure(NAMES_STAY, holds == must_hold, || format!("n{host} has the names: {holds}"))
     }
 
     /// Checks that the plugin may remove a Docker network. A stopped container would never start again.
