@@ -13,7 +13,8 @@ use std::{
 
 use futures_util::{StreamExt, stream};
 use netnode_kernel::{
-    DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_temporary_tables,
+    DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_sandbox_tables,
+    remove_temporary_tables,
 };
 use netnode_plan::host::{
     desired::Desired,
@@ -73,7 +74,10 @@ pub(super) async fn sweep(
     // The channel closes when the planner and its reconciler have ended.
     let ended = async { while shown.changed().await.is_ok() {} };
     let _ = timeout(RECONCILER_EXIT_TIMEOUT, ended).await;
-    let swept = clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes).await;
+    // A daemon without privileges has only served tables, and has created nothing in the kernel.
+    let needs_privileges = !sandboxes.is_empty();
+    let swept =
+        clean_stopped_host(state_dir, endpoints.sandboxes(), sandboxes, needs_privileges).await;
     let mut of_cluster = StateEntry::ALL.iter().filter(|entry| entry.owner() == Owner::Cluster);
     of_cluster.try_for_each(|entry| remove_state_file(state_dir, *entry)).and(swept)
 }
@@ -98,7 +102,7 @@ pub(crate) async fn clean_up(settings: &Settings, out: &mut dyn Write) -> Result
         );
     }
     let sandboxes = locals.values().map(|local| local.netns.clone()).collect();
-    let swept = clean_stopped_host(state_dir, held, sandboxes).await;
+    let swept = clean_stopped_host(state_dir, held, sandboxes, true).await;
     // After a failure, the next attempt needs the stored endpoints to find the containers.
     let swept = swept.and_then(|()| remove_state_file(state_dir, StateEntry::Endpoints));
     swept.map_err(|why| Failure::new(format!("cleanup of this host is incomplete: {why}")))
@@ -117,17 +121,20 @@ fn container_name(local: &Local) -> &str {
     local.aliases.iter().filter(is_prefix).max_by_key(|alias| alias.len()).unwrap_or(name)
 }
 
+/// Unless `needs_privileges` is set, a lack of privileges counts as success.
 async fn clean_stopped_host(
     state_dir: &Path,
     held: Sandboxes,
     sandboxes: BTreeSet<String>,
+    needs_privileges: bool,
 ) -> Result<(), String> {
     let folder = state_dir.join(StateEntry::Namespaces);
     let sweep = move || {
         // Remove the WireGuard interfaces first, because they must not outlive the rules that protect them.
         let gateways = DeviceGateways::new(&folder, held.clone());
         let removed = wireguard::remove_link().and(gateways.and_then(|all| all.retain(|_| false)));
-        remove_kernel_state(&folder, held, &sandboxes).and(
+        let swept = remove_kernel_state(&folder, held.clone(), &sandboxes, needs_privileges);
+        swept.and_then(|()| remove_container_tables(&held, &sandboxes)).and(
             removed.map_err(|error| format!("failed to remove the WireGuard interface: {error}")),
         )
     };
@@ -147,6 +154,7 @@ fn remove_kernel_state(
     folder: &Path,
     held: Sandboxes,
     sandboxes: &BTreeSet<String>,
+    needs_privileges: bool,
 ) -> Result<(), String> {
     let mut wanted = Desired::default();
     wanted.add_host_firewall(HostFirewall::default());
@@ -155,9 +163,8 @@ fn remove_kernel_state(
         wanted.add_sandbox_firewall(path, SandboxFirewall::default());
     }
     let mut kernel = Linux::new(folder, held).map_err(|error| error.to_string())?;
-    // A daemon without privileges has only served tables, and has created nothing in the kernel.
     let is_unprivileged =
-        |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied && sandboxes.is_empty();
+        |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied && !needs_privileges;
     for _ in 0..MAX_CLEANUP_PASSES {
         let report = match reconcile(&mut kernel, &wanted) {
             Err(failure) if is_unprivileged(&failure.error) => return Ok(()),
@@ -174,6 +181,14 @@ fn remove_kernel_state(
         thread::sleep(RETRY);
     }
     Err("failed to remove some of the interfaces or rules that netnode created".to_owned())
+}
+
+/// Removes the tables that would keep redirecting a running container's traffic, or blocking Docker's resolver.
+fn remove_container_tables(held: &Sandboxes, sandboxes: &BTreeSet<String>) -> Result<(), String> {
+    let mut running = sandboxes.iter().filter(|it| *it != HOST).filter_map(|it| held.find(it).ok());
+    running.try_for_each(|it| remove_sandbox_tables(&it)).map_err(|error| {
+        format!("failed to remove netnode's nftables tables from a container: {error}")
+    })
 }
 
 fn remove_ipsec_state() -> io::Result<()> {

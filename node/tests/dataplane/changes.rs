@@ -140,4 +140,7 @@ fn a_failed_cleanup_can_be_repeated() {
     let said = daemon.once(&["cleanup"]);
     assert!(said.contains("running containers from netnode's networks: app.\n"), "{said}");
     assert_eq!(links(&sandbox), ["lo"]);
+    // Without privileges, cleanup can't tell whether anything is left, even if no endpoints are stored.
+    daemon.set_launcher(&["setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+    assert!(daemon.netnode(&["cleanup"]).stderr.contains("cleanup of this host is incomplete"));
 }

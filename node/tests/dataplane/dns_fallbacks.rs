@@ -247,3 +247,21 @@ fn an_endpoint_is_reported_as_degraded_if_the_kernel_rejects_its_dns_redirect() 
     daemon.ask(daemon.client.detach_endpoint("web", "one")).unwrap();
     assert!(!is_reported(&daemon));
 }
+
+#[test]
+fn cleanup_returns_dns_to_dockers_resolver_and_leaves_no_table_in_a_container() {
+    let test = "cleanup_returns_dns_to_dockers_resolver_and_leaves_no_table_in_a_container";
+    let Some((lab, mut daemon)) = start(test) else { return };
+    let sandbox = lab.namespace("one");
+    by_hand(&sandbox, PREVENT_OWNED_TABLE);
+    start_dockers_resolver(&sandbox);
+    daemon.attach_slowly("web", "one", &sandbox);
+    let policy = EndpointPolicy { egress: Some("api.example".into()), ..EndpointPolicy::default() };
+    let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
+    daemon.ask(daemon.client.change_endpoint("one", &change)).unwrap();
+    until("the rules apply", || by_hand(&sandbox, "nft list tables").contains("guard"));
+    daemon.kill();
+    daemon.once(&["cleanup"]);
+    until("Docker's resolver answers", || has_address(&sandbox, "one", OF_DOCKER));
+    assert_eq!(by_hand(&sandbox, "nft list tables").trim(), "table ip docker");
+}

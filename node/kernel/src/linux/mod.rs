@@ -82,7 +82,7 @@ pub use exits::{is_routed_to_host, is_v6_disabled, keep_udp_reply_source, limit_
 pub use filter::{
     ConnectionTracker, DenialLog, DeniedPacket, DomainSets, FlowCount, FlowCounter, FlowCounters,
     SentCounter, TestTable, docker_uses_nftables, earlier_fixes, has_nat_chain,
-    remove_temporary_tables,
+    remove_sandbox_tables, remove_temporary_tables,
 };
 pub use firewall_tests::{
     ContainerFirewall, Freshness, default_routes, outside_peers, peer_at, test_firewalls,

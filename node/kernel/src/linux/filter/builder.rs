@@ -127,15 +127,18 @@ pub(super) fn has_chain(socket: &mut Socket, family: u8, table: &str, name: &str
 }
 
 /// Removes a table if it exists.
-pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &'static str) -> io::Result<()> {
+pub(super) fn remove_table(socket: &mut Socket, family: u8, name: &str) -> io::Result<()> {
     // Check that the table exists first, because a failed transaction takes much longer than this request.
     match read_table(socket, family, name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         found => found?,
     };
-    let mut transaction = Transaction::new(family, name);
-    transaction.push(DELTABLE, 0, table_named(name));
-    transaction.commit(socket)
+    let removal = message(DELTABLE, 0, family, &table_named(name).end());
+    socket.transact(vec![
+        batch_delimiter(BATCH_BEGIN, &[]),
+        removal,
+        batch_delimiter(BATCH_END, &[]),
+    ])
 }
 
 /// An atomic batch of changes to one table.

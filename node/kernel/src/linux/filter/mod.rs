@@ -78,6 +78,7 @@ pub use self::{
 };
 use super::{
     attributes::{AttributeReader, Attributes},
+    identity::Namespace,
     namespace::inside,
     socket::{RawMessage, Socket, encoded_len, kept_changing},
 };
@@ -162,6 +163,28 @@ pub fn remove_temporary_tables() -> io::Result<()> {
     let mut socket = Socket::netfilter()?;
     builder::remove_table(&mut socket, INET, TEST_TABLE)?;
     builder::remove_table(&mut socket, IP, sent::TABLE)
+}
+
+/// Removes the tables that netnode keeps in a container besides the planned table. A table that a socket owns can't be
+/// removed, and disappears with that socket.
+///
+/// # Errors
+/// The namespace can't be entered, or the kernel rejected the request.
+pub fn remove_sandbox_tables(sandbox: &Namespace) -> io::Result<()> {
+    let (mut socket, prefix) = (inside(&sandbox.file, Socket::netfilter)??, format!("{TABLE}-"));
+    for family in [IP, IP6, INET] {
+        let tables = dump(&mut socket, family, GETTABLE, Attributes::default())?;
+        let unowned = tables
+            .iter()
+            .filter_map(|bytes| body(bytes))
+            .filter(|read| read.number(table::FLAGS).unwrap_or(0) & table::OWNER == 0);
+        for name in unowned.filter_map(|read| read.text(table::NAME)) {
+            if name.starts_with(&prefix) {
+                builder::remove_table(&mut socket, family, name)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Whether a notification concerns our table, `DOCKER-USER` or `FORWARD`. Every message type has the table
