@@ -36,7 +36,7 @@ pub use linux::{
     is_v6_disabled, keep_udp_reply_source, limit_default_routes, link_in, listeners_in,
     listening_ports, missing_feature, missing_features, missing_modules_advice, missing_sctp,
     neighbour, next_hop, open_dns_sockets, open_sandbox, outside_peers, peer_at,
-    redirect_podman, rejects_marked, remove_sandbox_tables,
+    recover_moved_namespaces, redirect_podman, rejects_marked, remove_sandbox_tables,
     remove_temporary_tables, reply_hop, request_receive_buffer, request_send_buffer,
     reuse_dns_sockets, route_loopback_address, server_ports, socket_in, supports, swarm_nets,
     test_firewalls, trace_inside, trace_packet, traffic_control_drops, unaccepted_connections,

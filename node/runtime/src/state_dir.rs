@@ -102,6 +102,9 @@ pub enum StateEntry {
     /// The directory in which the namespaces of overlays are mounted.
     #[strum(serialize = "namespaces")]
     Namespaces,
+    /// The path at which [`Self::Namespaces`] was last used. It identifies the mounts if the state directory is moved.
+    #[strum(serialize = "location")]
+    Location,
 }
 
 /// The owner of a [`StateEntry`], which decides how long the entry is kept.
@@ -156,7 +159,8 @@ impl StateEntry {
             | Self::Turn
             | Self::DnsHandover
             | Self::DockerHandover
-            | Self::Namespaces => Owner::Runtime,
+            | Self::Namespaces
+            | Self::Location => Owner::Runtime,
         }
     }
 }

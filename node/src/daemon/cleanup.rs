@@ -90,6 +90,7 @@ pub(crate) async fn clean_up(settings: &Settings, out: &mut dyn Write) -> Result
     }
     // Bind the control socket as a guard, which fails if netnode is running.
     let _socket = ControlSocket::bind(&settings.socket, None).await.map_err(Failure::new)?;
+    super::namespaces::recover(state_dir).await;
     let (held, locals) = Endpoints::prepare_cleanup(state_dir).await.map_err(Failure::new)?;
     let running = running_containers(&held, &locals);
     if !running.is_empty() {

@@ -7,6 +7,7 @@ mod cleanup;
 mod disk_reserve;
 mod events;
 pub(crate) mod logging;
+mod namespaces;
 mod reload;
 pub(crate) mod setup;
 mod waiting;
@@ -220,8 +221,9 @@ async fn start_components(
     // Ignore errors, because leftover temporary nftables tables affect no traffic, and a daemon without privileges
     // can't remove them.
     let _ = spawn_blocking(netnode_kernel::remove_temporary_tables).await;
-    let wireguard = WireGuard::start(db, settings).await?;
     let state_dir = &settings.state_dir;
+    namespaces::recover(state_dir).await;
+    let wireguard = WireGuard::start(db, settings).await?;
     let founding = setup::load_founder_pools(settings)?;
     let networks = Networks::start(db, founding, settings);
     let networks = networks

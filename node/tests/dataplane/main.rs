@@ -84,6 +84,7 @@ mod resolved;
 mod resolver_files;
 mod resolvers;
 mod restarts;
+mod restores;
 mod reunions;
 mod reuse;
 mod routed;

@@ -29,6 +29,7 @@ mod listen;
 mod listeners;
 mod modules;
 mod mounts;
+mod moved;
 mod namespace;
 mod nets;
 mod notifications;
@@ -103,6 +104,7 @@ pub use listeners::{
     connected_peers, listeners_in, listening_ports, server_ports, unaccepted_connections,
 };
 pub use modules::{bridge_tracking_advice, missing_modules_advice};
+pub use moved::recover_moved_namespaces;
 pub use nets::{host_nets, swarm_nets};
 pub use notifications::{HostChanges, SandboxChanges};
 pub use path_socket::{PathSocket, PathSockets};

@@ -92,7 +92,7 @@ fn mount_namespace_path(process: &str) -> PathBuf {
     Path::new("/proc").join(process).join("ns/mnt")
 }
 
-fn file_id(path: &Path) -> io::Result<(u64, u64)> {
+pub(super) fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
 
