@@ -237,7 +237,8 @@ pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Le
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;
     let (reply, answer) = oneshot::channel();
     control.commands.send(DaemonCommand::Leave(reply)).await.map_err(|_| Stopped)?;
-    let mut left = answer.await.map_err(|_| Stopped)??;
+    let (mut left, stopped) = answer.await.map_err(|_| Stopped)?;
     left.warnings.extend(wireguard.leave_warning(&control.db.id().to_string()));
+    stopped.map_err(|error| ApiError::from(error).with_warnings(&left.warnings))?;
     Ok(Json(left))
 }

@@ -95,7 +95,7 @@ pub(crate) enum DaemonCommand {
     /// List the settings.
     Settings(oneshot::Sender<Vec<Setting>>),
     /// Leave the cluster, respond, and exit.
-    Leave(oneshot::Sender<Result<Left, StopError>>),
+    Leave(oneshot::Sender<(Left, Result<(), StopError>)>),
 }
 
 /// State that all handlers share. It dereferences to the handles of the daemon's components.

@@ -24,6 +24,14 @@ use serde::de::DeserializeOwned;
 #[derive(Debug)]
 pub(crate) struct ApiError(pub(crate) Problem);
 
+impl ApiError {
+    /// Appends the warnings of a change that has taken effect despite this error, one per line.
+    pub(super) fn with_warnings(mut self, warnings: &[String]) -> Self {
+        self.0.message.extend(warnings.iter().flat_map(|it| ["\nwarning: ", it]));
+        self
+    }
+}
+
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.status());

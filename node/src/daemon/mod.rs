@@ -282,7 +282,7 @@ async fn start_components(
 
 /// Hands this node's address ranges over to other nodes, leaves the cluster and cleans up the host. The remaining nodes
 /// later reclaim any ranges that were not transferred in time.
-async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, StopError> {
+async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> (Left, Result<(), StopError>) {
     let Context { networks, endpoints, devices, .. } = parts;
     let mut warnings = Vec::new();
     if let Some(docker) = &parts.docker {
@@ -316,8 +316,7 @@ async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> Result<Left, St
         tracing::warn!("{warning}");
         warnings.push(warning);
     }
-    left_cluster?;
-    Ok(Left { ranges_handed_over: taken, ranges_left: left, warnings })
+    (Left { ranges_handed_over: taken, ranges_left: left, warnings }, left_cluster)
 }
 
 /// Returns a warning if some members cannot be notified that this node is leaving.

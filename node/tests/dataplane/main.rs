@@ -12,6 +12,7 @@ mod access_dns;
 mod access_host;
 mod access_overlay;
 mod access_records;
+mod access_storage;
 mod access_tables;
 mod aliases;
 mod attacks;

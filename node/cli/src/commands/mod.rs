@@ -312,13 +312,13 @@ fn join_host_names(hosts: &[Who]) -> String {
     hosts.iter().map(host_name).collect::<Vec<_>>().join(", ")
 }
 
-/// Prints warnings to standard error, after the output that they refer to.
+/// Prints warnings to standard error, after the output that they refer to, even if that output can't be written.
 fn warn(io: &mut Io<'_>, warnings: &[String]) -> Result<(), Failure> {
-    io.out.flush()?;
+    let flushed = io.out.flush();
     for warning in warnings {
         writeln!(io.err, "warning: {}", text::escape_controls(warning))?;
     }
-    Ok(())
+    Ok(flushed?)
 }
 
 /// Fails if nobody can answer a question. `advice` continues the words "pass --yes".

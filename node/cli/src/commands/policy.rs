@@ -80,8 +80,8 @@ pub(super) async fn run(command: Policy, client: &Client, io: &mut Io<'_>) -> Re
     let allow = show_rules(&changed.allow, &hosts::names(client).await.unwrap_or_default());
     let mut fields = vec![("allow", allow), ("egress", changed.egress.join(" "))];
     fields.retain(|(_, rules)| !rules.is_empty());
-    print_fields(io, 7, &fields)?;
-    warn(io, &changed.warnings)
+    let printed = print_fields(io, 7, &fields);
+    warn(io, &changed.warnings).and(printed)
 }
 
 /// Translates `CLIENT SERVER:PORTS` into the server's rule `CLIENT:PORTS`.

@@ -80,10 +80,11 @@ pub(super) async fn add(
     let egress = Rules::parse(wanted.egress.iter().map(String::as_str));
     control.endpoints.check_rule_support(!wanted.allow.is_empty(), egress).await?;
     compat::require(&control.db, Feature::Policies).await?.map_err(Unenforceable::from)?;
-    control.add_accepted_rules((id, &listed.record.name), &rules).await?;
+    let write = control.add_accepted_rules((id, &listed.record.name), &rules);
+    let failure = control.write_rules(id, &rules, write).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "added").await?;
     let view = overview.network(id);
-    Ok(Json(view.changed(&subjects, view.warnings_for_added(&rules))))
+    respond(view.changed(&subjects, view.warnings_for_added(&rules)), failure)
 }
 
 pub(super) async fn remove(
@@ -110,7 +111,8 @@ pub(super) async fn remove(
         Some(why) => Problem::new(Code::NotFound, why).into(),
         None => error,
     })?;
-    control.networks.remove_rules(&listed.record.name, &rules, Reach::Earlier).await?;
+    let write = control.networks.remove_rules(&listed.record.name, &rules, Reach::Earlier);
+    let failure = control.write_rules(id, &rules, write).await?;
     control.apply_rules(id).await?;
     let (subjects, overview) = control.finish_change(&listed.record, &rules, "removed").await?;
     let view = overview.network(id);
@@ -121,7 +123,18 @@ pub(super) async fn remove(
     let rejected =
         endpoints.iter().find_map(|it| control.endpoints.check_accepted(it.id, &it.local).err());
     let warnings = warnings.chain(isolation).chain(rejected.map(|it| it.to_string()));
-    Ok(Json(view.changed(&subjects, warnings.collect())))
+    let warnings = warnings.chain(control.revival_warning().await?);
+    respond(view.changed(&subjects, warnings.collect()), failure)
+}
+
+/// Responds to a request that has changed rules. An error must not hide the change or its warnings.
+fn respond(
+    changed: ChangedRules,
+    failure: Option<ApiError>,
+) -> Result<Json<ChangedRules>, ApiError> {
+    let Some(ApiError(problem)) = failure else { return Ok(Json(changed)) };
+    let message = format!("the rules have changed despite this error: {problem}");
+    Err(ApiError(Problem { message, ..problem }).with_warnings(&changed.warnings))
 }
 
 /// Deletes policy rules that were saved when Docker removed their network. Returns `None` if no rules are saved under
@@ -153,7 +166,8 @@ async fn remove_kept(
             .filter(|it| it.subject == subject && it.direction == direction);
         left.map(|it| it.rule.clone()).collect()
     });
-    Ok(Some(ChangedRules { allow, egress, warnings: Vec::new() }))
+    let warnings = control.revival_warning().await?.into_iter().collect();
+    Ok(Some(ChangedRules { allow, egress, warnings }))
 }
 
 /// Finds the stored policy rules that a request refers to. A name in the request is first compared literally with the
@@ -338,6 +352,35 @@ impl Control {
         self.networks.remove_rules(name, &added.cloned().collect(), Reach::Known).await?;
         self.apply_rules(network).await?;
         Err(error.into())
+    }
+
+    /// Runs `write`, which adds or removes `rules`. Fails if `write` fails without changing any of them. Returns the
+    /// error of a write that has taken effect anyway, as on a full disk.
+    async fn write_rules(
+        &self,
+        network: NetworkId,
+        rules: &BTreeSet<StoredRule>,
+        write: impl Future<Output = Result<(), impl Into<ApiError>>>,
+    ) -> Result<Option<ApiError>, ApiError> {
+        let count =
+            || self.networks.catalog().rules(network).filter(|it| rules.contains(it)).count();
+        let before = count();
+        let Err(error) = write.await.map_err(Into::into) else { return Ok(None) };
+        self.networks.tables().latest().await?;
+        if count() == before { Err(error) } else { Ok(Some(error)) }
+    }
+
+    /// Warns if a host that misses a removal can undo it, because release 0.4.0 copies a rule without its command's time.
+    async fn revival_warning(&self) -> Result<Option<String>, Stopped> {
+        if !compat::has_older_hosts(&self.db, Feature::OrderedCommands).await? {
+            return Ok(None);
+        }
+        Ok(compat::absent_hosts(&self.db).await?.map(|hosts| {
+            format!(
+                "the rule can return, because the cluster has a host with an older netnode, and the removal has not \
+                 reached {hosts}. Check `netdbctl policy ls` when all hosts are up"
+            )
+        }))
     }
 
     /// Waits until this host has applied the stored rules of a network.

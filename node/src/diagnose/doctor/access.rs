@@ -1,12 +1,12 @@
 //! Reports gaps in network policies (ways in which traffic escapes their rules), policy labels that have no effect, and
-//! hosts that can't enforce policies.
+//! hosts that can't enforce policies or have brought back removed rules.
 
 use netdb::Stopped;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_docker::ignored_network_labels;
 use netnode_plan::{
     records::{Feature, PolicyLabels, StoredRule},
-    tables::Rows,
+    tables::{Rows, catalog::Catalog},
 };
 
 use super::{Inputs, fault, limit, network_fault};
@@ -29,19 +29,25 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         let ignored = ignored_network_labels(&network.name, &network.labels);
         faults.extend(ignored.map(|what| network_fault(Cause::Network, &network.name, what)));
     }
-    let unbound = networks.stored_rules().unbound();
+    let stored = networks.stored_rules();
+    let unbound = stored.unbound();
     if !unbound.is_empty() && compat::has_older_hosts(db, Feature::OrderedCommands).await? {
-        for StoredRule { network, subject, direction, rule } in unbound.into_iter().take(MAX_GAPS) {
-            let Some(name) = catalog.get(network).map(|it| it.record.name.as_str()) else {
-                continue;
-            };
-            let what = format!(
-                "hosts with an older netnode don't enforce the {direction} rule {rule} of {subject} on the recreated \
-                 network {name} yet. Start or upgrade those hosts, or add the rule again with `netdbctl policy`"
-            );
-            faults.push(network_fault(Cause::Network, name, what));
-        }
+        let rest = "hosts with an older netnode don't enforce";
+        faults.extend(about_rules(&catalog, unbound, rest, |rule, name| {
+            format!(
+                "hosts with an older netnode don't enforce {rule} on the recreated network {name} yet. Start or \
+                 upgrade those hosts, or add the rule again with `netdbctl policy`"
+            )
+        }));
     }
+    let rest = "hosts with an older netnode have brought back";
+    let revived = about_rules(&catalog, stored.revived(), rest, |rule, name| {
+        format!(
+            "{rule} on network {name} was removed, but a host with an older netnode has stored it again. If nobody \
+             added the rule there, remove it with `netdbctl policy rm`. To keep it, add it again on this host"
+        )
+    });
+    faults.extend(revived.into_iter().map(|it| Finding { is_fault: false, ..it }));
     let has_own_rules = catalog.has_policies()
         || endpoints.planning.locals().values().any(|it| it.policy.has_rules());
     if (has_own_rules || tables.iter().any(|(_, rows)| has_rules(rows)))
@@ -59,6 +65,24 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
         faults.extend(gaps(&Overview::new(catalog, vec![own])));
     }
     Ok(faults)
+}
+
+/// Returns a fault for each rule, which `describe` builds from the rule's description and its network's name. Beyond the
+/// limit, one fault says that `rest` applies to more rules.
+fn about_rules(
+    catalog: &Catalog,
+    rules: Vec<StoredRule>,
+    rest: &str,
+    describe: impl Fn(&str, &str) -> String,
+) -> Vec<Finding> {
+    let finding = |StoredRule { network, subject, direction, rule }| {
+        let name = catalog.get(network)?.record.name.as_str();
+        let what = describe(&format!("the {direction} rule {rule} of {subject}"), name);
+        Some(network_fault(Cause::Network, name, what))
+    };
+    let mut all = rules.into_iter().filter_map(finding).collect();
+    limit(&mut all, MAX_GAPS, |more| fault(Cause::Network, format!("{rest} {more} more rules")));
+    all
 }
 
 pub(super) fn gaps(overview: &Overview) -> Vec<Finding> {
