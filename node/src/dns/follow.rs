@@ -20,7 +20,6 @@ use netnode_plan::{
     records::{Aliases, EndpointId, MAX_ALIAS_PARTS, NetworkId},
     tables::{self, RowChange, away::AwayPins, catalog::Scope, services::Services},
 };
-use nix::net::if_::if_nametoindex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task,
@@ -73,6 +72,8 @@ pub(super) struct UpdateTask {
     pub(super) hostnames: Hostnames,
     pub(super) podman: podman::Watcher,
     pub(super) last: LastInputs,
+    /// The `host_access` endpoints that already worked at startup.
+    pub(super) kept: Arc<BTreeSet<EndpointId>>,
     /// The networks of each sandbox.
     pub(super) sandboxes: Sandboxes,
     /// Networks of this host's sandboxes, each with the task that waits for its rows.
@@ -278,10 +279,7 @@ impl UpdateTask {
         for (id, was, is) in locals.differences(before) {
             paths.extend(was.iter().chain(&is).map(|local| local.netns.clone()));
             if let Some(local) = is {
-                // An interface that has outlasted a restart of netnode already works.
-                let is_kept =
-                    || before.is_empty() && if_nametoindex(local.interface.as_str()).is_ok();
-                if was.is_none() && local.is_host_access() && !is_kept() {
+                if was.is_none() && local.is_host_access() && !self.kept.contains(id) {
                     self.last.unready.insert(*id);
                 }
                 let record = Arc::new(local.record(&[], 0));

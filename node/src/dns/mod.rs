@@ -154,6 +154,7 @@ impl Dns {
             hostnames: Hostnames(endpoints.sandboxes()),
             podman: podman::Watcher::default(),
             last: LastInputs::default(),
+            kept: Arc::clone(&endpoints.host_access.kept),
             sandboxes: BTreeMap::new(),
             sync_tasks: BTreeMap::new(),
             stop_requests,

@@ -17,7 +17,7 @@ use netnode_plan::{
         links::{HOST, HOST_ACCESS_PREFIX},
         planner::{Local, Locals, State},
     },
-    records::{Driver, INGRESS, LinkName, NetworkId, address_in, host_endpoint_name},
+    records::{Driver, EndpointId, INGRESS, LinkName, NetworkId, address_in, host_endpoint_name},
     tables::{catalog::Listed, host_nets::HostNets},
 };
 use nix::net::if_::if_nametoindex;
@@ -45,11 +45,18 @@ const ADVERTISE: Fallback =
 pub(crate) struct HostAccess {
     selection: watch::Sender<NetworkSelection>,
     obstacles: watch::Sender<BTreeMap<Name, String>>,
+    /// The stored endpoints whose interfaces have outlasted the restart of netnode, and therefore already work.
+    pub(crate) kept: Arc<BTreeSet<EndpointId>>,
 }
 
 impl HostAccess {
-    pub(super) fn new(selection: &NetworkSelection) -> Self {
+    pub(super) fn new(selection: &NetworkSelection, stored: &Locals) -> Self {
+        let is_kept =
+            |it: &Local| it.is_host_access() && if_nametoindex(it.interface.as_str()).is_ok();
         Self {
+            kept: Arc::new(
+                stored.iter().filter(|(_, it)| is_kept(it)).map(|(id, _)| *id).collect(),
+            ),
             selection: watch::Sender::new(selection.clone()),
             obstacles: watch::Sender::default(),
         }

@@ -82,7 +82,7 @@ impl Endpoints {
             pinning: Arc::default(),
             proxied: watch::Sender::default(),
             redirector: Arc::default(),
-            host_access: HostAccess::new(&settings.host_access),
+            host_access: HostAccess::new(&settings.host_access, &locals),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
             planning,

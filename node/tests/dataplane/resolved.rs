@@ -11,12 +11,13 @@ use std::{
 };
 
 use netdb_tests::wait::{WAIT_TIMEOUT, poll};
+use netnode_api::endpoints::EndpointState;
 use socket2::{Domain, Socket, Type};
 
 use crate::{
     access_commands::{attach, knock, run},
     access_records::addresses_of,
-    daemon::{cluster, until},
+    daemon::{Daemon, cluster, until},
     lab::{Lab, by_hand, inside},
     outbound::Site,
     talk::ask,
@@ -86,24 +87,57 @@ fn resolve() -> Option<[u8; 4]> {
 fn the_host_resolves_a_name_only_when_it_has_a_route_to_the_address() {
     let test = "the_host_resolves_a_name_only_when_it_has_a_route_to_the_address";
     let Some(lab) = Lab::new(test, 1) else { return };
-    let host = &lab.hosts[0].namespace;
     let mut daemon = cluster(&lab, 1).remove(0);
     daemon.attach_slowly("web", "db", &lab.namespace("db"));
     daemon.stop();
     daemon.add_flags(&["--host-access", "*"]);
+    assert_route_precedes_name(&lab, &mut daemon);
+}
+
+#[test]
+fn the_route_also_precedes_the_name_after_the_endpoints_file_is_lost() {
+    let test = "the_route_also_precedes_the_name_after_the_endpoints_file_is_lost";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    daemons[1].attach_slowly("web", "db", &lab.namespace("db"));
+    daemons[0].add_flags(&["--host-access", "*"]);
+    for _ in 0..3 {
+        daemons[0].kill();
+        fs::write(daemons[0].endpoints_file(), r#"{"version":1,"endpoints":[]}"#).unwrap();
+        assert_route_precedes_name(&lab, &mut daemons[0]);
+    }
+}
+
+/// Starts the first host's daemon. As soon as the host resolves `db`, it must use its new endpoint to reach it.
+fn assert_route_precedes_name(lab: &Lab, daemon: &mut Daemon) {
     let client = || {
         poll(WAIT_TIMEOUT, Duration::from_millis(1), "db resolves", || resolve().is_some())
             .unwrap();
+        let to = SocketAddr::from((resolve().unwrap(), 9));
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        socket.connect(SocketAddr::from((resolve().unwrap(), 9))).expect("the host has a route");
-        socket.local_addr().unwrap().ip().to_string()
+        socket.connect(to).expect("the host has a route");
+        (socket.local_addr().unwrap().ip(), fs::read_to_string("/proc/thread-self/net/igmp"))
     };
-    let source = thread::scope(|scope| {
+    let host = &lab.hosts[0].namespace;
+    let (source, interfaces) = thread::scope(|scope| {
         let client = scope.spawn(|| inside(host, client));
         daemon.start();
         client.join().unwrap()
     });
-    assert_ne!(source, lab.hosts[0].v4, "the connection would take the default route");
+    assert_ne!(source.to_string(), lab.hosts[0].v4, "the connection would take the default route");
+    until("the host is attached", || {
+        let all = daemon.ask(daemon.client.endpoints()).unwrap();
+        !all.is_empty() && all.iter().all(|it| it.state == EndpointState::Ready)
+    });
+    // This file lists the index of each interface that is up.
+    let indexes = |igmp: String| -> Vec<String> {
+        igmp.lines()
+            .filter_map(|it| Some(it.split_once('\t')?.0.to_owned()))
+            .filter(|it| !it.is_empty())
+            .collect()
+    };
+    let now = inside(host, || fs::read_to_string("/proc/thread-self/net/igmp"));
+    assert_eq!(indexes(interfaces.unwrap()), indexes(now.unwrap()), "the interface was replaced");
 }
 
 #[test]
@@ -118,7 +152,7 @@ fn host_access_returns_after_the_endpoints_file_is_lost() {
         daemon.start();
         until("the host is attached", || {
             let all = daemon.ask(daemon.client.endpoints()).unwrap();
-            all.iter().any(|it| it.state == netnode_api::endpoints::EndpointState::Ready)
+            all.iter().any(|it| it.state == EndpointState::Ready)
         });
         daemon.stop();
         fs::remove_file(daemon.state_dir().join("endpoints.json")).unwrap();
