@@ -10,7 +10,7 @@ use netnode_api::{
 };
 
 use crate::{
-    daemon::{addresses, cluster, until},
+    daemon::{addresses, cluster, until, until_slowly},
     lab::{Lab, by_hand, links},
     ping::answers,
 };
@@ -137,4 +137,44 @@ fn cleanup_keeps_an_endpoint_that_has_moved_away_and_back() {
     until("all others are given up", || here().len() <= 1);
     let left: Vec<String> = here().into_iter().map(|endpoint| endpoint.name).collect();
     assert_eq!(left, [last.as_str()]);
+}
+
+#[test]
+fn a_moved_endpoint_keeps_its_address_if_its_old_host_restarts_alone_and_reuses_it() {
+    use_fast_detection();
+    let test = "a_moved_endpoint_keeps_its_address_if_its_old_host_restarts_alone_and_reuses_it";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = cluster(&lab, 2);
+    let [old, new, rebooted, client] =
+        ["old", "new", "rebooted", "client"].map(|it| lab.namespace(it));
+    let before = daemons[0].attach("web", "db", &old);
+    daemons[1].attach("web", "client", &client);
+    assert!(answers(&client, addresses(&before)[0], 56));
+    daemons[0].kill();
+    (0..2).for_each(|host| lab.set_connected(host, false));
+    lab.remove_namespace(&old);
+    let (network, name, netns) = ("web".into(), "db".into(), new.display().to_string());
+    let moved = AttachEndpoint { network, name, netns, move_here: true, ..Default::default() };
+    daemons[1].ask(daemons[1].client.attach_endpoint(&moved)).unwrap();
+    daemons[0].start();
+    let state_of_db = |nth: usize| {
+        let all = daemons[nth].ask(daemons[nth].client.endpoints()).unwrap();
+        all.into_iter().find(|it| it.name == "db").map(|it| it.state)
+    };
+    until("the old endpoint has ended", || state_of_db(0).is_none());
+    assert_eq!(daemons[0].attach_slowly("web", "db", &rebooted).addresses, before.addresses);
+    (0..2).for_each(|host| lab.set_connected(host, true));
+    until_slowly("doctor reports the duplicate on the old host", || {
+        assert!(state_of_db(1).is_some(), "the moved endpoint was detached");
+        let findings = daemons[0].ask(daemons[0].client.findings()).unwrap();
+        findings.iter().any(|it| it.what.contains("in use by the older endpoint db on host n1"))
+    });
+    until("the new host knows of the duplicate", || {
+        assert!(state_of_db(1).is_some(), "the moved endpoint was detached");
+        let all = daemons[1].ask(daemons[1].client.all_endpoints()).unwrap();
+        all.endpoints.iter().filter(|it| it.endpoint.name == "db").count() == 2
+    });
+    daemons[0].ask(daemons[0].client.detach_endpoint("web", "db")).unwrap();
+    assert!(answers(&client, addresses(&before)[0], 56));
+    until("the conflict has ended", || state_of_db(1) == Some(EndpointState::Ready));
 }

@@ -6,7 +6,7 @@
 //! back.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
     sync::{Mutex, PoisonError},
 };
@@ -85,16 +85,29 @@ impl Addresses {
         self.reports.events.subscribe()
     }
 
-    /// Returns the virtual IPs that must be reallocated, because a local endpoint has the same address and that address
-    /// is in a range that this host owns. If another host owns the range, the endpoint is detached instead.
+    /// Returns the virtual IPs that must be reallocated, because a local endpoint has the same address and keeps it.
+    /// If the endpoint has forfeited the address, the endpoint is detached instead.
     pub(crate) async fn vips_to_replace(&self) -> Result<Vec<(ServiceId, IpAddr)>, Stopped> {
         let mut found = Vec::new();
         for VipClash { network, service, address, .. } in self.vip_clashes() {
-            if !self.borrowed_on(network).await?.contains(&address) {
+            if !self.forfeited_on(network).await?.contains(&address) {
                 found.push((service, address));
             }
         }
         Ok(found)
+    }
+
+    /// The addresses that this host must give up if they have another user, because another host owns their range.
+    ///
+    /// A moved endpoint keeps its addresses. Its old host reuses them only if it has missed the move, and typically for
+    /// an outdated copy of the same container.
+    async fn forfeited_on(&self, network: NetworkId) -> Result<BTreeSet<IpAddr>, Stopped> {
+        let (mut borrowed, locals) = (self.borrowed_on(network).await?, self.env.planning.locals());
+        let moved = locals.values().filter(|it| it.network == network && it.moves > 0);
+        for address in moved.flat_map(|it| &it.addresses) {
+            borrowed.remove(&address.addr());
+        }
+        Ok(borrowed)
     }
 
     /// Returns the local endpoints whose address is also a service's virtual IP.
@@ -116,8 +129,8 @@ impl Addresses {
         &self,
         network: NetworkId,
     ) -> Result<Vec<Reassigned>, Stopped> {
-        let borrowed = self.borrowed_on(network).await?;
-        if borrowed.is_empty() {
+        let forfeited = self.forfeited_on(network).await?;
+        if forfeited.is_empty() {
             return Ok(Vec::new());
         }
         let users = self.other_users(network).await?;
@@ -129,7 +142,7 @@ impl Addresses {
                 // Detach the local endpoint only if the address's other user was attached later. If the other endpoint
                 // is older, it already receives the traffic, and the local endpoint's state shows the conflict.
                 let is_later = other.is_none_or(|other| other.attached_ms() > id.attached_ms());
-                (borrowed.contains(&address) && is_later).then_some((address, user))
+                (forfeited.contains(&address) && is_later).then_some((address, user))
             });
             let Some((address, user)) = lost else { continue };
             reassigned.push(Reassigned {
