@@ -68,6 +68,15 @@ pub(crate) fn payload(payload: &Payload) -> String {
     }
 }
 
+/// Like [`payload`], but keeps newlines, tabs and backslashes, so that ordinary text is unchanged.
+pub(crate) fn multiline(value: &Payload) -> String {
+    let Some(text) = value.as_text().filter(|text| !text.contains('\0')) else {
+        return payload(value);
+    };
+    let line = |line: &str| line.split('\t').map(escape_controls).collect::<Vec<_>>().join("\t");
+    text.split('\n').map(line).collect::<Vec<_>>().join("\n")
+}
+
 /// The display width of `text` in terminal columns.
 pub(crate) fn width(text: &str) -> usize {
     text.chars().map(|c| c.width().unwrap_or(0)).sum()

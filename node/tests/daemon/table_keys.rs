@@ -109,3 +109,13 @@ fn an_ambiguous_shortened_key_is_refused_and_an_applications_key_is_never_comple
     assert_eq!(host.ctl(&format!("table get blue t {stem}…")).code, 3);
     assert!(json_lines(&host.ok(&format!("table dump blue --prefix {stem}… --jsonl"))).is_empty());
 }
+
+#[test]
+fn a_raw_value_is_escaped_only_on_a_terminal() {
+    let host = Host::attached("a");
+    host.ok("table create blue t 6b 615c0a091b5b324a0d --hex");
+    assert_eq!(host.ok("table get blue t k --value"), "a\\\n\t\x1b[2J\r");
+    assert_eq!(on_terminal(&host, "table get blue t k --value"), "a\\\n\t\\u{1b}[2J\\r");
+    host.ok("table update blue t 6b 9b324a --hex");
+    assert_eq!(on_terminal(&host, "table get blue t k --value"), "0x9b324a");
+}

@@ -63,7 +63,7 @@ pub(crate) enum Table {
         failed: bool,
         #[command(flatten)]
         format: Format,
-        /// Print only the raw value; exactly one row must match
+        /// Print only the value, which is escaped only on a terminal; exactly one row must match
         #[arg(long, conflicts_with_all = ["json", "jsonl", "wide"])]
         value: bool,
     },

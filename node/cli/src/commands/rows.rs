@@ -137,7 +137,10 @@ pub(super) async fn get(
                     "note: no row has the literal key {given}; reading --hex 0x{found}"
                 )?;
             }
-            Ok(io.out.write_all(&row.value.0)?)
+            match io.terminal.width {
+                Some(_) => Ok(write!(io.out, "{}", text::multiline(&row.value))?),
+                None => Ok(io.out.write_all(&row.value.0)?),
+            }
         }
         several => Err(Failure::Failed(format!(
             "{} hosts have a row with this key, but --value can print only one; omit --value to list them all",
