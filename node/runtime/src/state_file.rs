@@ -88,6 +88,11 @@ impl StateFile {
         Self { has_spare: true, ..self }
     }
 
+    /// Whether the file has been saved.
+    pub fn exists(&self) -> bool {
+        self.path.exists()
+    }
+
     /// Like [`Self::load`], but reports an unreadable file as damaged instead of failing.
     pub fn load_or_default<T: DeserializeOwned + Default>(&self) -> T {
         self.load().unwrap_or_else(|failure| {

@@ -56,6 +56,7 @@ impl Endpoints {
     ) -> Result<Self, StartError> {
         let state_dir = &settings.state_dir;
         let store = Store::new(state_dir, settings.address_rest);
+        store.create_if_missing();
         let (locals, quarantined) =
             store.load().map(|(all, quarantined)| (Arc::new(all), quarantined))?;
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;

@@ -265,6 +265,25 @@ fn full_disk_blocks_neither_attaches_nor_backend_withdrawal_nor_startup() {
 }
 
 #[test]
+fn the_first_container_of_a_host_is_attached_on_a_full_disk() {
+    let test = "the_first_container_of_a_host_is_attached_on_a_full_disk";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
+    let disk = daemon.state_dir().to_owned();
+    fs::create_dir(&disk).unwrap();
+    mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=8m,mode=700")).unwrap();
+    daemon.once(&["init"]);
+    daemon.start();
+    // An internal network needs no gateway bridge, which would be a new network. Docker's containers need none either.
+    daemon.create("overlay", "web", true);
+    let mut filler = fs::File::create(disk.join("filler")).unwrap();
+    while filler.write_all(&[1; 4096]).is_ok() {}
+    daemon.attach("web", "first", &lab.namespace("first"));
+    daemon.kill();
+    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
+}
+
+#[test]
 fn dropping_a_test_daemon_removes_its_state_directory() {
     let Some(lab) = Lab::new("dropping_a_test_daemon_removes_its_state_directory", 1) else {
         return;

@@ -150,6 +150,14 @@ impl Store {
         Ok((endpoints.into_iter().collect(), resting))
     }
 
+    /// Creates a missing file, so that the space for this host's first endpoints is allocated before the disk is full.
+    pub(crate) fn create_if_missing(&self) {
+        if !self.file.exists() {
+            // A failure recurs at the first attach, which reports it.
+            let _ = self.file.save(&serde_json::json!({ "endpoints": [] }));
+        }
+    }
+
     /// Drops addresses whose quarantine has expired. Uses the absolute time difference, so that setting the
     /// clock back cannot prolong a quarantine indefinitely.
     pub(super) fn expire_quarantine(&self, resting: &mut Vec<QuarantinedAddress>) {
