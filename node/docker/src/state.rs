@@ -68,6 +68,8 @@ struct Content {
     stored: StoredState,
     /// The content of the file, which is behind `stored` after a failed save.
     saved: StoredState,
+    /// Whether the last save failed. It may have replaced the file nevertheless.
+    has_failed: bool,
 }
 
 impl State {
@@ -80,7 +82,10 @@ impl State {
     pub(crate) fn load(path: &Path) -> Self {
         let file = StateFile::unversioned(path).with_spare();
         let saved: StoredState = file.load_or_default();
-        Self { file, content: Mutex::new(Content { stored: saved.clone(), saved }) }
+        Self {
+            file,
+            content: Mutex::new(Content { stored: saved.clone(), saved, has_failed: false }),
+        }
     }
 
     pub(crate) fn snapshot(&self) -> StoredState {
@@ -153,8 +158,10 @@ impl State {
         if link(&content.stored) == link(&content.saved) { Ok(()) } else { self.save(&mut content) }
     }
 
-    fn save(&self, Content { stored, saved }: &mut Content) -> Result<()> {
-        self.file.save(stored)?;
+    fn save(&self, Content { stored, saved, has_failed }: &mut Content) -> Result<()> {
+        let written = self.file.save(stored);
+        *has_failed = written.is_err();
+        written?;
         saved.clone_from(stored);
         Ok(())
     }
@@ -167,7 +174,7 @@ impl State {
     pub(crate) fn change<T>(&self, change: impl Fn(&mut StoredState) -> T) -> Result<T> {
         let mut content = lock(&self.content);
         let changed = change(&mut content.stored);
-        if content.stored != content.saved
+        if (content.has_failed || content.stored != content.saved)
             && let Err(error) = self.save(&mut content)
         {
             let mut needed = content.saved.clone();
@@ -221,6 +228,21 @@ mod tests {
         fs::rename(&moved, &state_dir).unwrap();
         link().unwrap();
         assert_eq!(State::load(&state_dir.join("docker.json")).snapshot(), state.snapshot());
+    }
+
+    #[test]
+    fn a_change_back_is_written_after_a_save_that_failed_but_replaced_the_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("state/docker.json");
+        let state = State::load(&path);
+        fs::write(folder.path().join("state"), "").unwrap();
+        state.change(|all| all.docker.removed.insert("a".into())).unwrap_err();
+        // This is the file after a rename whose directory could not be flushed.
+        fs::remove_file(folder.path().join("state")).unwrap();
+        fs::create_dir(folder.path().join("state")).unwrap();
+        fs::write(&path, serde_json::to_vec(&state.snapshot()).unwrap()).unwrap();
+        state.change(|all| all.docker.removed.clear()).unwrap();
+        assert_eq!(StoredState::read(&path), Some(StoredState::default()));
     }
 
     #[test]
