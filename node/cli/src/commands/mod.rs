@@ -62,6 +62,9 @@ use crate::{
     text,
 };
 
+/// The gossip scope that every host replicates.
+const CLUSTER_SCOPE: &str = "_cluster";
+
 pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     match command {
         Command::Status { json } => node::status(client, io, json.json).await,

@@ -79,10 +79,12 @@ pub(super) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     steps
 }
 
-/// Whether a network exists only for Docker, and no host's Docker needs it.
+/// Whether a network exists only for Docker, and no host's Docker needs it. Before the first sync, the rows of its users
+/// may be missing.
 fn is_unused(cluster: &Cluster, stored: &StoredNetworks, network: &Network) -> bool {
     let is_for_docker = [MANAGED_LABEL, PROJECT_LABEL].map(|it| network.labels.contains_key(it));
-    is_for_docker.contains(&true)
+    cluster.is_synced
+        && is_for_docker.contains(&true)
         && !is_kept(cluster, &network.id)
         && cluster.projects.users_of(&network.id).next().is_none()
         && !cluster.is_used_by_others(&network.id)

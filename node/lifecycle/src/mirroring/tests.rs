@@ -146,6 +146,19 @@ fn a_project_network_is_removed_when_this_host_learns_of_the_last_undo() {
 }
 
 #[test]
+fn a_host_that_has_not_synchronised_removes_no_network_from_the_cluster() {
+    let mut host = Host::with(PROJECT_LABEL);
+    host.stored.removed.insert("n".into());
+    for (is_synced, removals) in [(false, 0), (true, 1)] {
+        host.cluster.is_synced = is_synced;
+        let Cluster { projects, networks, .. } = &host.cluster;
+        let undo = Undo::new("yes", projects, networks, is_synced);
+        assert_eq!((undo.from_docker.len(), undo.from_cluster.len()), (1, removals));
+        assert_eq!(release(&host.cluster, &host.stored, &"n".into()).len(), removals);
+    }
+}
+
+#[test]
 fn no_mirror_is_added_while_compose_may_be_replacing_a_bridge() {
     let mut host = Host::with(MANAGED_LABEL);
     let labels = [(COMPOSE_PROJECT.into(), "shop".into())].into();

@@ -156,7 +156,9 @@ impl Lab<'_> {
     /// `netdbctl compose undo`.
     fn undo(&mut self, host: usize) -> Done {
         let (project, replica) = (Project::Shop, self.replica(host));
-        let undo = Undo::new(project.name(), replica.projects(), &replica.cluster.networks);
+        let cluster = &replica.cluster;
+        let undo =
+            Undo::new(project.name(), replica.projects(), &cluster.networks, cluster.is_synced);
         let docker = &self.hosts[host].docker;
         let local = docker
             .network_of(project)

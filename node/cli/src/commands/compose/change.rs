@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{POLL_INTERVAL, docker, pins, place::Removal, sources::Sources};
 use crate::{
     args::compose::{Compose, ComposeChange},
+    commands::CLUSTER_SCOPE,
     failure::Failure,
 };
 
@@ -44,7 +45,7 @@ pub(super) async fn run(
             // With `-p`, the command also works outside the project's directory.
             let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
             let placement = Removal::new(&project, projects, candidates.unwrap_or_default());
-            return undo(client, options, (&project, &placement), projects).await;
+            return undo(client, options, (&project, &placement)).await;
         }
     };
     let writes = decide(client, command, (&project, service)).await?;
@@ -79,11 +80,15 @@ async fn undo(
     client: &Client,
     options: &Compose,
     (project, placement): (&str, &Removal<'_>),
-    projects: &Projects,
 ) -> Result<String, Failure> {
+    // Ask before reading the rows. Otherwise the first sync could end in between.
+    let scopes = client.scopes().await?.attached;
+    let is_synced = scopes.iter().any(|it| it.name == CLUSTER_SCOPE && it.synced);
+    let projects = &client.projects().await?;
     let (own, in_docker) = (projects.own(project), docker::networks()?);
     let all = client.networks().await?;
-    let Undo { from_docker, from_cluster: networks } = Undo::new(project, projects, &all);
+    let Undo { from_docker, from_cluster: networks } =
+        Undo::new(project, projects, &all, is_synced);
     let is_affected = |name: &str| from_docker.iter().any(|it| it.name == name);
     let local: Vec<_> =
         in_docker.iter().filter(|(name, is_ours)| **is_ours && is_affected(name)).collect();

@@ -18,12 +18,11 @@ use tokio::time::sleep;
 
 use crate::{
     Io,
+    commands::CLUSTER_SCOPE,
     commands::{print_json, warn},
     failure::Failure,
 };
 
-/// The gossip scope that every host replicates.
-const CLUSTER_SCOPE: &str = "_cluster";
 /// How long a network may take to appear. The plugin adds it to the cluster after `docker network create` has returned.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
