@@ -87,6 +87,20 @@ async fn a_host_that_is_cut_off_keeps_its_names_and_its_established_connections(
 }
 
 #[tokio::test]
+async fn a_host_records_the_use_of_a_pin_before_the_container_starts() {
+    let test = "a_host_records_the_use_of_a_pin_before_the_container_starts";
+    let Some(engines) = start_on(test, Debian::Trixie).await else { return };
+    let (host, client) = (&engines.machines[0], engines.cluster.nodes[0].client());
+    save([host, &engines.machines[1]], "shop/compose.yml", FILE);
+    run(host, "netdbctl compose place client db old").await;
+    // The later services start while the plugin pauses between two reviews.
+    for (before, service) in ["client", "db", "old"].into_iter().enumerate() {
+        run(host, &format!("docker compose up -d {service}")).await;
+        assert_eq!(client.projects().await.unwrap().pin_uses.len(), before + 1, "{service}");
+    }
+}
+
+#[tokio::test]
 async fn a_host_that_has_shut_down_keeps_its_names_until_it_is_removed() {
     let test = "a_host_that_has_shut_down_keeps_its_names_until_it_is_removed";
     let Some((mut engines, addresses)) = start(test).await else { return };

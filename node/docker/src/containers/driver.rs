@@ -18,8 +18,7 @@ use crate::{
     env::Env,
     error::{CallError, Result, ignore_not_found, is_not_found},
     keys::{HOST_NETNS, attach_request, endpoint_key, placeholder_name, reservation_key},
-    networks::gateway_bridge,
-    networks::same_subnet,
+    networks::{gateway_bridge, pin_uses, same_subnet},
     protocol::{CreateEndpoint, EndpointRequest, Interface, Join},
     services::copies::may_be_copy,
 };
@@ -68,6 +67,11 @@ impl Plugin {
             unnamed => unnamed,
         };
         register_early(&self.env, &key, unnamed, &rules).await?;
+        if let Some(container) = container
+            && let Err(error) = pin_uses::record_starting(&self.env, container).await
+        {
+            tracing::debug!(container = container.id, %error, "failed to record the use of a pinned address");
+        }
         let Join { network_id, sandbox_key, .. } = request;
         gateway::prepare(&self.env, (&key, &endpoint), &sandbox_key, container).await?;
         if self.env.state.set_role(&network_id, Role::Own)? {

@@ -1,6 +1,8 @@
 //! Records which pinned addresses this host's containers are configured with. While this host is away, other hosts
 //! answer for a service's names only with such addresses.
 
+use std::slice;
+
 use netnode_api::compose::{HostRow, Pin, PinUse};
 
 use super::pins::{Requester, kind_of};
@@ -17,6 +19,25 @@ pub(crate) async fn record(env: &Env, containers: &[ContainerSummary]) -> Result
     }
     for outdated in stored().filter(|it| projects.own_pins().all(|pin| pin.subject() != it.pin)) {
         env.node.erase(own, outdated).await?;
+    }
+    Ok(())
+}
+
+/// Records the pins of a container before it starts, because this host may be cut off before the next review. That review
+/// repeats a write that fails.
+pub(crate) async fn record_starting(env: &Env, container: &ContainerSummary) -> Result<()> {
+    if env.state.project_networks(&container.network_settings).is_empty() {
+        return Ok(());
+    }
+    let (projects, own) = (env.node.projects().await?, &env.local_node().await?.id);
+    for pin in projects.own_pins() {
+        // A replica lacks the addresses, and must not replace the row of the service's first container.
+        let used = use_of(pin, slice::from_ref(container));
+        if let Some(used) = used.filter(|it| it.addresses == pin.addresses())
+            && !projects.pin_uses.iter().any(|it| it.is_self && it.record == used)
+        {
+            env.node.store(own, &used).await?;
+        }
     }
     Ok(())
 }
