@@ -180,7 +180,13 @@ impl Usages {
         if running.values().all(|on| on.hides_copies && on.volume.is_some()) {
             return closed.collect();
         }
-        closed.chain(split_data_warning(&running)).chain(mismatch_warning(&running)).collect()
+        let data = split_data_warning(&running).or_else(|| {
+            let mut others = self.rows_for(service, network).filter(|(_, on)| on.volume.is_some());
+            let (node, _) =
+                others.find(|(node, on)| on.images.is_empty() || host(node).is_none())?;
+            idle_data_warning(&running, host(node))
+        });
+        closed.chain(data).chain(mismatch_warning(&running)).collect()
     }
 
     /// Whether a running or stopped container of a service has writable volumes.
@@ -235,6 +241,26 @@ fn split_data_warning(hosts: &BTreeMap<String, &NetworkUsage>) -> Option<Note> {
         "the service has a separate writable volume ({volume}) on each of the hosts {hosts}, so clients see \
          different data depending on which host responds. Run the service on one host only. If this is \
          intended, add the label `netnode.volumes: per-host`"
+    )))
+}
+
+/// Warns if a container answers with its own data, while the service also has data on the host `other`, where it doesn't
+/// run. `other` is `None` for a host that is down.
+fn idle_data_warning(
+    running: &BTreeMap<String, &NetworkUsage>,
+    other: Option<String>,
+) -> Option<Note> {
+    let (host, volume) =
+        running.iter().find_map(|(host, on)| Some((host, on.volume.as_deref()?)))?;
+    let other = other.map_or_else(
+        || "on a host that is down".to_owned(),
+        |it| format!("in a stopped container on host {it}"),
+    );
+    Some(Note::warning(format!(
+        "clients reach the writable volume ({}) on host {host}, but the service has a separate volume {other}. Remove \
+         the container that doesn't have the data that you want. If this is intended, add the label \
+         `netnode.volumes: per-host`",
+        truncate(volume)
     )))
 }
 
@@ -349,6 +375,26 @@ mod tests {
         };
         assert!(note(&["a", "b"], "").unwrap().contains("(/data) on each of the hosts a, b"));
         assert_eq!((note(&["a"], ""), note(&["a", "b"], "per-host")), (None, None));
+    }
+
+    #[test]
+    fn a_second_volume_causes_a_warning_while_the_first_container_is_stopped_or_its_host_is_down() {
+        let note = |first: (&str, &str), second_state| {
+            let (ids, mut table) =
+                ([("app".to_owned(), "n1".to_owned())].into(), Usages::default());
+            for (host, state) in [first, ("b", second_state)] {
+                let mut db = container(state, ("pg", ""), &json!({ "app": { "NetworkID": "" } }));
+                let mounts = json!([{ "Type": "volume", "Driver": "local", "Destination": "/data", "RW": true }]);
+                db.mounts = serde_json::from_value(mounts).unwrap();
+                let row = serde_json::to_vec(&rows(&[db], &ids)["db"]).unwrap();
+                table.add(format!("db/{host}").as_bytes(), &row);
+            }
+            let host = |node: &str| (node != "down").then(|| node.to_owned());
+            table.notes("db", "n1", host).pop().map(|note| note.what)
+        };
+        assert!(note(("a", "exited"), "running").unwrap().contains("stopped container on host a"));
+        assert!(note(("down", "running"), "running").unwrap().contains("a host that is down"));
+        assert_eq!(note(("a", "exited"), "exited"), None);
     }
 
     #[test]
