@@ -23,7 +23,7 @@ use super::{
     names::Names,
     problem::{ApiError, Params},
 };
-use crate::observe::journal::is_docker_request;
+use crate::observe::journal::{is_docker_request, is_provisional};
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
@@ -38,10 +38,18 @@ pub(super) async fn remove(
         Err(error) => return Err(error.into()),
     };
     // The plugin keeps the devices when it replaces a network, which it does because the user has changed the settings.
-    let is_automatic = is_docker_request() && !keep_devices;
+    // No container can start on a provisional network.
+    let is_automatic = is_docker_request()
+        && !keep_devices
+        && !is_provisional(Kind::Network, listed.record.name.as_str());
+    // The plugin passes the ID, and shows the errors to the user.
+    let name = if is_docker_request() { listed.record.name.to_string() } else { name };
     // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
     // host may start or stop in between.
     let mut away = control.networks.unreachable_users(id, &listed, is_automatic).await?;
+    if is_automatic && away.is_empty() && listed.scope == Scope::Cluster {
+        away = control.networks.silent_hosts(id).await?;
+    }
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         let message = format!("cannot remove network {name}: it still has devices");
         let hint =

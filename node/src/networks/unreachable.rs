@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId};
+use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId, Stopped};
 use netnode_plan::{
     numbers::ring::Ring,
     records::{ATTACHMENTS, NetworkId},
@@ -13,7 +13,7 @@ use netnode_plan::{
 use super::Networks;
 use crate::{
     cluster::{
-        network_lists, shutdowns,
+        network_lists,
         tables::{cluster_filter, cluster_table},
     },
     networks::scopes::{self, JoinScopeError},
@@ -28,7 +28,7 @@ impl Networks {
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
     /// which it owns address ranges, until those ranges are reclaimed. If the removal `is_automatic`, that is assumed
-    /// at once unless the node was shut down, because it may be starting the same project behind a partition.
+    /// at once, even after a shutdown, because the node may be starting the same project out of this host's reach.
     pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
@@ -52,7 +52,6 @@ impl Networks {
         let remembered = self.row_owners(NODES_TABLE, "").await?;
         let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
         let holders = self.range_owners(id, listed).await?;
-        let shut_down = shutdowns::list(&self.db, &members).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A live node counts only if it is still starting, because the caller has already checked the endpoints of
             // fully started nodes. A node is still starting if its attachment row is older than its node record: at
@@ -61,10 +60,23 @@ impl Networks {
             (Some(node_record), Some(attachment)) => {
                 state(node) != Some(MemberState::Alive) || attachment < node_record
             }
-            (Some(_), None) if !is_automatic || shut_down.contains_key(node) => false,
+            (Some(_), None) if !is_automatic => false,
             _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
         Ok(away)
+    }
+
+    /// Returns the hosts that count as alive, but don't respond to a request about a network. The failure detector needs
+    /// some seconds to notice a partition.
+    pub(crate) async fn silent_hosts(
+        &self,
+        id: NetworkId,
+    ) -> Result<BTreeMap<NodeId, Name>, Stopped> {
+        let members = self.db.members().await?.into_iter();
+        let silent = self.usage(Some(id)).await?.1.silent;
+        let found =
+            members.filter(|it| it.state == MemberState::Alive && silent.contains(&it.member.id));
+        Ok(found.filter_map(|it| Some((it.member.id, it.name?))).collect())
     }
 
     /// Returns each node that owns a row under `key`, including failed nodes, with the ID of that write.

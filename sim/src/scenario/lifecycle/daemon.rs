@@ -7,6 +7,7 @@ use netnode_api::{
     compose::HostRow,
     networks::{CreateNetwork, Network},
 };
+use netnode_lifecycle::docker::PROVISIONAL_PREFIX;
 use netnode_plan::{
     records::{
         Direction, Driver, NETWORKS, NetworkId, NetworkOptions, NetworkRecord, StoredRule, Subnet,
@@ -76,7 +77,8 @@ impl Lab<'_> {
         let Some(name) = replica.tables.catalog().get(id).map(|it| it.record.name.clone()) else {
             return Ok(());
         };
-        self.check_unused(host, id, remover)?;
+        let is_provisional = name.as_str().starts_with(PROVISIONAL_PREFIX);
+        self.check_unused(host, id, remover == Remover::Docker && !is_provisional)?;
         if self.hosts[host].is_older {
             self.write_rules(host, older::before_removal(&replica, (id, &name), remover))?;
         }
@@ -99,9 +101,10 @@ impl Lab<'_> {
         })
     }
 
-    /// The daemon refuses to remove a network that has endpoints. It also refuses Docker if an unreachable host has address
-    /// ranges in the network and was not shut down. A host gets its ranges as soon as it learns of the network.
-    fn check_unused(&mut self, host: usize, id: NetworkId, remover: Remover) -> Done {
+    /// The daemon refuses to remove a network that has endpoints. It also refuses Docker if a host doesn't respond, unless
+    /// that host has failed and has no address ranges in the network. A host gets its ranges as soon as it learns of the
+    /// network.
+    fn check_unused(&mut self, host: usize, id: NetworkId, is_automatic: bool) -> Done {
         for other in 0..self.hosts.len() {
             let is_reachable =
                 self.world.is_running(other) && self.world.fabric.cuts.passes(host, other);
@@ -109,10 +112,12 @@ impl Lab<'_> {
             if has_endpoint && (is_reachable || self.hosts[host].is_older) {
                 return refused("the network has endpoints");
             }
-            let is_doubtful = remover == Remover::Docker
-                && !self.seems_alive(host, other)
-                && !self.hosts[host].shut_down.contains(&other);
-            if is_doubtful && self.history.has_known(other, id) {
+            let is_doubtful = if self.seems_alive(host, other) {
+                !is_reachable
+            } else {
+                self.history.has_known(other, id)
+            };
+            if is_automatic && is_doubtful {
                 return refused("the network may have endpoints on an unreachable host");
             }
             if has_endpoint {

@@ -1,12 +1,6 @@
 //! The hosts with their daemons and Docker, the writes to the store, and the faults that interrupt them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    rc::Rc,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, rc::Rc, sync::Arc, time::Duration};
 
 use netdb_core::{
     entry::{Entry, RowKey},
@@ -88,8 +82,6 @@ pub(super) struct Machine {
     pub(super) seen: BTreeMap<NetworkId, Name>,
     /// The rows as the daemon's watches have reported them. A write that repeats a value causes no event.
     pub(super) watched: BTreeMap<RowKey, Arc<Entry>>,
-    /// The hosts that the daemon has seen shutting down, and has not met since.
-    pub(super) shut_down: BTreeSet<usize>,
     pub(super) replica: Option<Rc<Replica>>,
     pub(super) replica_changed: Time,
     /// The hash of the rows to which the background tasks have last reacted.
@@ -239,9 +231,6 @@ impl<'a> Lab<'a> {
                 continue;
             }
             self.hosts[host].reacted_to = now;
-            let met: Vec<_> =
-                self.world.running().into_iter().filter(|it| self.seems_alive(host, *it)).collect();
-            self.hosts[host].shut_down.retain(|it| !met.contains(it));
             self.check_host(host)?;
             self.operate(host, |lab| {
                 lab.advertise_release(host)?;
@@ -294,10 +283,6 @@ impl<'a> Lab<'a> {
 
     pub(super) fn switch_off(&mut self, host: usize, how: Stop) -> Outcome {
         if self.world.is_running(host) {
-            for other in self.world.running().into_iter().filter(|_| how == Stop::ShutDown) {
-                let is_told = self.world.fabric.cuts.passes(host, other);
-                self.hosts[other].shut_down.extend(is_told.then_some(host));
-            }
             self.world.stop(host, how)?;
             self.hosts[host].docker.power_off();
         }
@@ -318,7 +303,6 @@ impl<'a> Lab<'a> {
         let machine = &mut self.hosts[host];
         (machine.replica, machine.reacted_to) = (None, None);
         machine.watched.clear();
-        machine.shut_down.clear();
         machine.seen.clone_from(&machine.files.names);
         self.world.await_ready(host)?;
         self.world.mark_complete(host, SCOPE)

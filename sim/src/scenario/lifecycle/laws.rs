@@ -151,7 +151,7 @@ impl History {
         self.removed.insert(network);
     }
 
-    /// Records that a network is removed before the failure detector has noticed that one of its users is unreachable.
+    /// Records that a user removes a network while one of its hosts is unreachable.
     pub(super) fn removed_unknowingly(&mut self, network: NetworkId) {
         self.excused.insert(network);
     }
