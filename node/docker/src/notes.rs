@@ -53,6 +53,8 @@ struct Inner {
     by_endpoint: BTreeMap<String, (String, Vec<Note>)>,
     /// Notes about containers without an endpoint.
     unattached: Vec<Note>,
+    /// Notes about the networks that Docker no longer uses, and that remain in the cluster.
+    unused_networks: Vec<Note>,
 }
 
 impl Notes {
@@ -68,7 +70,8 @@ impl Notes {
             notes.iter().map(move |note| note.about(&format!("container {container}")))
         });
         let failing = fallbacks::older_than(SUBJECT, FAILURE_GRACE).into_iter().map(Note::fault);
-        by_endpoint.chain(all.unattached.iter().cloned()).chain(failing).collect()
+        let others = all.unattached.iter().chain(&all.unused_networks).cloned();
+        by_endpoint.chain(others).chain(failing).collect()
     }
 
     /// Replaces the notes about an endpoint, and logs the new ones.
@@ -90,6 +93,11 @@ impl Notes {
             tracing::warn!("{}", note.what);
         }
         all.unattached = notes;
+    }
+
+    /// Replaces the notes about unused networks.
+    pub(crate) fn set_unused_networks(&self, notes: Vec<Note>) {
+        lock(&self.0).unused_networks = notes;
     }
 
     /// Forgets all notes. A task that keeps failing is reported again.

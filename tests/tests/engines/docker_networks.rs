@@ -82,6 +82,23 @@ async fn starting_a_container_recreates_its_removed_network(engines: Engines) {
 }
 
 #[tokio::test]
+async fn doctor_does_not_advise_starting_a_container_on_a_refused_network() {
+    let test = "doctor_does_not_advise_starting_a_container_on_a_refused_network";
+    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
+    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
+    node.client().create_network(&overlay("shop", &[])).await.unwrap();
+    wait_network(machine, "shop", true).await;
+    machine.container("app", &["--network=shop", "--restart=always"], &[]).await.unwrap();
+    let change = "docker stop -t 0 app && docker network disconnect shop app && docker network rm shop && \
+                  docker network create -d netnode --ipam-driver null --internal shop && docker network connect shop app";
+    machine.shell(change).await.unwrap();
+    assert_refused(machine, "docker start app", "internal").await;
+    assert!(finding(node, "does not match Docker network shop").await.is_fault);
+    let all = node.client().doctor().await.unwrap().findings;
+    assert!(all.iter().all(|it| it.command.as_deref() != Some("docker start app")), "{all:?}");
+}
+
+#[tokio::test]
 async fn ipv6_networks_work_on_old_and_new_engines() {
     let test = "ipv6_networks_work_on_old_and_new_engines";
     let systems = [Some(Debian::Forky), Some(Debian::Forky), None];
@@ -200,7 +217,17 @@ async fn networks_from_another_cluster_are_not_joined_on_a_guess() {
     wait_network(&machines[1], "shop", true).await;
     machines[1].container("guest", &["--network=shop", "--restart=always"], &[]).await.unwrap();
     wait_claim(node, "shop").await;
+    let lost = "restore its records of Docker's networks";
+    assert!(finding(node, lost).await.what.contains("network blog"));
     assert_refused(&machines[1], "docker restart -t 0 blog", taken).await;
+    machines[1].shell("docker rm blog && docker network rm blog").await.unwrap();
+    until("the fault ends with the repair", async || {
+        let all = node.client().findings().await?;
+        ensure!(all.iter().all(|it| !it.what.contains(lost)), "{all:?}");
+        Ok(())
+    })
+    .await
+    .unwrap();
     finding(node, "network same. Other hosts have a network with that name").await;
     // A boot neither joins the network nor waits for it. Starting the container is the user's decision to join.
     let machine = &mut engines.machines[1];

@@ -9,7 +9,10 @@ use netdb_tests::{
 };
 use netnode_api::node::MemberState;
 
-use crate::docker::{CREATE, wait_ping};
+use crate::{
+    docker::{CREATE, wait_network, wait_ping},
+    docker_networks::finding,
+};
 
 pub(crate) async fn use_fast_detection(engines: &mut Engines) {
     for node in &mut engines.cluster.nodes {
@@ -193,4 +196,75 @@ async fn containers_on_a_network_that_was_removed_during_a_partition_are_reporte
     b.container("db", &["--network=own"], &[]).await.unwrap();
     wait_ping(b, "app", "db").await;
     assert!(!commands().await.contains(&remedy));
+}
+
+#[tokio::test]
+async fn a_network_stays_for_a_host_whose_failure_has_not_been_noticed() {
+    let test = "a_network_stays_for_a_host_whose_failure_has_not_been_noticed";
+    let Some(engines) = Engines::start(test, 2).await.unwrap() else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else { panic!() };
+    create_for_both([a, b], &nodes[0], "web").await;
+    b.shell("ip link set eth0 down").await.unwrap();
+    a.docker(&["network", "rm", "web"]).await.unwrap();
+    nodes[0].client().network("web").await.unwrap();
+    b.container("app", &["--network=web"], &[]).await.unwrap();
+    b.shell("ip link set eth0 up").await.unwrap();
+    a.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
+    a.container("db", &["--network=web"], &[]).await.unwrap();
+    wait_ping(b, "app", "db").await;
+}
+
+#[tokio::test]
+async fn a_network_stays_for_a_host_that_was_shut_down_and_doctor_explains_why() {
+    let test = "a_network_stays_for_a_host_that_was_shut_down_and_doctor_explains_why";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    use_fast_detection(&mut engines).await;
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    for name in ["web", "changed", "unused"] {
+        create_for_both([a, b], n1, name).await;
+    }
+    n2.terminate().await.unwrap();
+    until("the first host has noticed the shutdown", async || {
+        ensure!(n1.state_of(n2.name()).await? != Some(MemberState::Alive));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    a.docker(&["network", "rm", "web", "changed", "unused"]).await.unwrap();
+    n1.client().network("web").await.unwrap();
+    let note = finding(n1, "network web: it may have endpoints on n2").await;
+    assert!(!note.is_fault, "{note:?}");
+    a.docker(&[&CREATE[..], &["null", "--internal", "changed"]].concat()).await.unwrap();
+    a.docker(&["run", "--rm", "--network=changed", "bb", "true"]).await.unwrap();
+
+    // The hosts take turns.
+    n1.terminate().await.unwrap();
+    n2.start().await.unwrap();
+    b.container("app", &["--network=web"], &[]).await.unwrap();
+    n1.start().await.unwrap();
+    until("the first host removes the network that no host uses", async || {
+        // Any change of Docker's networks saves the wait for the plugin's next attempt.
+        a.shell("docker network create other && docker network rm other").await?;
+        ensure!(n2.client().networks().await?.iter().all(|it| it.name != "unused"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    b.container("db", &["--network=web"], &[]).await.unwrap();
+    wait_ping(b, "app", "db").await;
+}
+
+/// Creates a network on the first host, and waits until the second host could start a container on it.
+async fn create_for_both([a, b]: [&Machine; 2], first: &Node, name: &str) {
+    a.docker(&[&CREATE[..], &["null", name]].concat()).await.unwrap();
+    wait_network(b, name, true).await;
+    until("both hosts have address ranges", async || {
+        let usage = first.client().network(name).await?.usage;
+        ensure!(usage.iter().flat_map(|it| &it.nodes).filter(|it| it.ranges > 0).count() == 2);
+        Ok(())
+    })
+    .await
+    .unwrap();
 }

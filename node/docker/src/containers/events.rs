@@ -224,8 +224,7 @@ async fn missed_signals(env: Arc<Env>) -> TaskResult {
 /// couldn't get may have become free.
 async fn resync_all(plugin: Arc<Plugin>) -> TaskResult {
     let env = &plugin.env;
-    let restored = plugin.registry.restore_lost(env).await;
-    record_attempt("restore its records of Docker's networks", restored.err());
+    plugin.registry.restore_lost(env).await;
     let log = |error| tracing::debug!(%error, "failed to list Docker's containers");
     let list = || async { env.engine.containers().await.map_err(log) };
     let all = until_ok(RECONNECT_DELAY, list).await;

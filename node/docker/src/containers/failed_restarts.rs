@@ -6,6 +6,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use netnode_api::doctor::{Cause, Finding, Place};
+use netnode_lifecycle::stored::StoredNetworks;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
     engine::Engine,
     env::Env,
     error::{Result, if_found},
+    state::StoredState,
 };
 
 /// The time allowed for the whole search. Inspecting a container blocks while that container starts.
@@ -34,14 +36,15 @@ struct Failures {
 
 /// Returns one fault for all containers that netnode has kept from restarting.
 pub async fn failed_restarts(config: &Config) -> Option<Finding> {
-    examine(&Engine::new(&config.engine), &config.driver()).await
+    let stored = StoredState::read(&config.state).unwrap_or_default().docker;
+    examine(&Engine::new(&config.engine), &config.driver(), &stored).await
 }
 
 /// Logs the fault whenever it changes. Docker sends no event for a failed start, so this function polls.
 pub(crate) async fn log(env: &Env) -> Infallible {
     let mut logged = None;
     loop {
-        let fault = examine(&env.engine, &env.driver).await;
+        let fault = examine(&env.engine, &env.driver, &env.state.networks()).await;
         if let Some(fault) = fault.as_ref().filter(|_| fault != logged) {
             tracing::warn!("{}", fault.told());
         }
@@ -50,10 +53,10 @@ pub(crate) async fn log(env: &Env) -> Infallible {
     }
 }
 
-async fn examine(engine: &Engine, driver: &str) -> Option<Finding> {
+async fn examine(engine: &Engine, driver: &str, stored: &StoredNetworks) -> Option<Finding> {
     let mut failures = Failures::default();
     // Report the containers that were found before an error. Another check reports an unreachable engine.
-    let _ = timeout(TIMEOUT, search(engine, driver, &mut failures)).await;
+    let _ = timeout(TIMEOUT, search(engine, driver, stored, &mut failures)).await;
     let Failures { names, needs_engine_restart } = failures;
     let (restart, warning) = if needs_engine_restart {
         (
@@ -84,7 +87,12 @@ async fn examine(engine: &Engine, driver: &str) -> Option<Finding> {
     })
 }
 
-async fn search(engine: &Engine, driver: &str, failures: &mut Failures) -> Result<()> {
+async fn search(
+    engine: &Engine,
+    driver: &str,
+    stored: &StoredNetworks,
+    failures: &mut Failures,
+) -> Result<()> {
     let (all, mut networks) = (engine.containers().await?, engine.networks().await?);
     networks.retain(|it| it.driver == driver);
     let mut exited: Vec<_> = all.iter().filter(|it| it.has_exited()).collect();
@@ -94,7 +102,9 @@ async fn search(engine: &Engine, driver: &str, failures: &mut Failures) -> Resul
         let joined = &owner.unwrap_or(container).network_settings.networks;
         let ours: Vec<_> =
             networks.iter().filter(|it| joined.contains_key(&it.spec.name)).collect();
-        if ours.is_empty() {
+        // `docker start` would fail again on a network that the cluster has refused, which has its own fault.
+        let mut known = ours.iter().filter_map(|it| stored.networks.get(&it.id));
+        if ours.is_empty() || known.any(|it| it.cluster_id().is_none()) {
             continue;
         }
         let Some(found) = if_found(engine.container(&container.id).await)? else { continue };

@@ -21,7 +21,7 @@ use crate::{
         removal,
         snapshot::{self, NETWORKS_TABLE},
     },
-    notes::record_attempt,
+    notes::{Note, record_attempt},
     tables,
 };
 
@@ -52,6 +52,7 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
             };
             let error = (!failed.is_empty()).then(|| failed.join("; "));
             record_attempt("synchronise networks with Docker", error);
+            registry.retry_lost(env).await;
         }
     };
     tokio::join!(reconcile, tables::watch(env, WATCHED_TABLES, &env.networks_changed));
@@ -59,13 +60,14 @@ pub(crate) async fn follow_networks(env: &Env, registry: &Registry) {
 
 /// Returns the errors of the steps that failed in the last round.
 async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String>> {
-    let mut failed = Vec::new();
+    let (mut failed, mut remaining) = (Vec::new(), Vec::new());
     for _ in 0..MAX_ROUNDS {
         let (in_docker, mut has_changed) = (env.engine.networks().await?, false);
         failed.clear();
+        remaining.clear();
         for step in plan(env, registry, &in_docker, &mut failed).await? {
             let name = network_name(&step, &in_docker).to_owned();
-            match apply(env, registry, step).await {
+            match apply(env, registry, step, &mut remaining).await {
                 Ok(changed) => has_changed |= changed,
                 Err(error) => {
                     tracing::info!(name, %error, "failed to synchronise a network with Docker");
@@ -77,6 +79,7 @@ async fn reconcile_networks(env: &Env, registry: &Registry) -> Result<Vec<String
             break;
         }
     }
+    env.notes.set_unused_networks(remaining);
     Ok(failed)
 }
 
@@ -116,7 +119,12 @@ async fn plan(
 }
 
 /// Returns whether the step changed anything.
-async fn apply(env: &Env, registry: &Registry, step: Step) -> Result<bool> {
+async fn apply(
+    env: &Env,
+    registry: &Registry,
+    step: Step,
+    remaining: &mut Vec<Note>,
+) -> Result<bool> {
     match step {
         Step::ListContainers => return Ok(false),
         Step::Register(id) => drop(registry.register(env, &id).await?),
@@ -137,7 +145,9 @@ async fn apply(env: &Env, registry: &Registry, step: Step) -> Result<bool> {
         }
         Step::Merge(id) => return Ok(registry.merge(env, &id).await),
         Step::Claim(network, spec) => tables::put(env, CLAIMS_TABLE, &network, &spec).await?,
-        Step::Unclaim(..) | Step::RemoveFromCluster(_) => return removal::apply(env, step).await,
+        Step::Unclaim(..) | Step::RemoveFromCluster(_) => {
+            return removal::apply(env, step, remaining).await;
+        }
     }
     Ok(true)
 }

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -26,6 +27,7 @@ use crate::{
         removal::remove_idle_services,
         snapshot,
     },
+    notes::record_attempt,
     tables,
 };
 
@@ -51,6 +53,8 @@ pub(crate) struct Registry {
     mirroring: std::sync::Mutex<Option<String>>,
     /// The IDs of the cluster networks that have the same name as an older network.
     duplicates: std::sync::Mutex<BTreeSet<ClusterId>>,
+    /// Whether the last attempt to restore lost networks failed.
+    has_lost: AtomicBool,
     /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
     merge_lock: RwLock<()>,
 }
@@ -201,8 +205,21 @@ impl Registry {
 
     /// Registers the Docker networks that have running containers, but were lost with the state file or are newer than a
     /// restored backup. At the next boot, Docker starts their containers before its API could describe the networks.
-    pub(crate) async fn restore_lost(&self, env: &Env) -> Result<()> {
-        let (all, mut result) = (env.engine.networks().await?, Ok(()));
+    pub(crate) async fn restore_lost(&self, env: &Env) {
+        let error = self.register_lost(env).await.err();
+        self.has_lost.store(error.is_some(), Ordering::Relaxed);
+        record_attempt("restore its records of Docker's networks", error);
+    }
+
+    /// Repeats a failed [`Self::restore_lost`], so that its fault ends soon after the user's repair.
+    pub(super) async fn retry_lost(&self, env: &Env) {
+        if self.has_lost.load(Ordering::Relaxed) && env.inventory.read().is_connected() {
+            self.restore_lost(env).await;
+        }
+    }
+
+    async fn register_lost(&self, env: &Env) -> Result<()> {
+        let (all, mut failed) = (env.engine.networks().await?, Vec::new());
         let started = Instant::now();
         for lost in
             all.iter().filter(|it| it.driver == env.driver && env.state.network(&it.id).is_none())
@@ -220,12 +237,12 @@ impl Registry {
                 &wanted_name(&lost.spec),
             ) {
                 if let Err(error) = self.register(env, &lost.id).await {
-                    result = Err(format!("network {}: {error}", lost.spec.name).into());
+                    failed.push(format!("network {}: {error}", lost.spec.name));
                 }
                 env.containers_changed.notify_one();
             }
         }
-        result
+        if failed.is_empty() { Ok(()) } else { Err(failed.join("; ").into()) }
     }
 
     /// Registers a Docker network whose cluster network `gone` has been removed.

@@ -1,5 +1,6 @@
 //! Cleans up in the cluster after Docker has removed a network.
 
+use netnode_api::node::MemberState;
 use netnode_lifecycle::{
     cluster::CLAIMS_TABLE,
     ids::{ClusterId, DockerId},
@@ -10,6 +11,7 @@ use crate::{
     env::Env,
     error::{Result, ignore_not_found},
     networks::{pinned_subnets, snapshot},
+    notes::Note,
     services::catalog::is_idle,
     tables,
 };
@@ -24,7 +26,8 @@ pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
     let Some(network) = released else { return Ok(()) };
     for step in mirroring::release(&snapshot::cluster(env).await?, &env.state.networks(), &network)
     {
-        apply(env, step).await?;
+        // The next reconciliation reports a network that remains.
+        apply(env, step, &mut Vec::new()).await?;
     }
     Ok(())
 }
@@ -35,16 +38,25 @@ pub(super) async fn abandon(env: &Env, id: &DockerId) -> Result<()> {
     env.state.change(|all| drop(all.docker.networks.remove(id)))
 }
 
-/// Applies one of the steps that [`mirroring::release`] returns, and returns whether it changed anything.
-pub(super) async fn apply(env: &Env, step: Step) -> Result<bool> {
+/// Applies one of the steps that [`mirroring::release`] returns, and returns whether it changed anything. Adds a note
+/// to `remaining` if a network can't be removed while a host is unreachable.
+pub(super) async fn apply(env: &Env, step: Step, remaining: &mut Vec<Note>) -> Result<bool> {
     match step {
         Step::Unclaim(network, host) => {
             tables::delete(env, CLAIMS_TABLE, &network, &host).await.map(|()| true)
         }
         // The daemon refuses while the network may be in use, which is no fault.
         Step::RemoveFromCluster(network) => {
-            let log = |error| tracing::debug!(%network, %error, "an unused network remains in the cluster");
-            Ok(drop_network(env, &network).await.map_err(log).is_ok())
+            let Err(error) = drop_network(env, &network).await else { return Ok(true) };
+            tracing::debug!(%network, %error, "an unused network remains in the cluster");
+            let hosts = env.node.members().await?;
+            if hosts.iter().any(|it| !matches!(it.state, MemberState::Alive | MemberState::Left)) {
+                remaining.push(Note::warning(format!(
+                    "a network that you have removed from Docker remains in the cluster, and netnode will remove it as \
+                     soon as it can. The last attempt failed with: {error}"
+                )));
+            }
+            Ok(false)
         }
         _ => Ok(false),
     }
