@@ -92,6 +92,15 @@ impl Env {
         peers.get(index).copied()
     }
 
+    /// Picks at most `count` of `items` at random.
+    pub(crate) fn sample<T>(&mut self, mut items: Vec<T>, count: usize) -> Vec<T> {
+        while items.len() > count {
+            let index = usize::try_from(self.rng.next_u32()).unwrap_or_default() % items.len();
+            items.swap_remove(index);
+        }
+        items
+    }
+
     pub(crate) fn emit(&mut self, event: NodeEvent) {
         self.outputs.push_back(Output::Event(event));
     }

@@ -76,7 +76,9 @@ impl Node {
                 // A writer that only the peer has retired would prevent a match until the next housekeeping round.
                 self.store.retire_writers(&self.members, name);
             }
+            let awaited = self.review_survey(now, name);
             self.repair.compare_with_any(cx!(self), now, name);
+            self.repair.compare_with_awaited(cx!(self), now, name, awaited);
         }
     }
 
@@ -88,28 +90,46 @@ impl Node {
         }
     }
 
-    /// Updates a network's sync state after the local replica has matched a peer's replica. If that peer is not in sync
-    /// itself, further matches are required. This lets nodes that have all just started accept their common state.
-    fn handle_agreement(&mut self, name: &Name, peer_is_synced: bool) {
+    /// Updates a network's sync state after the local replica has matched the replica of `peer`. If that peer is not in
+    /// sync itself, all other peers must match too. This lets nodes that have all just started accept their common
+    /// state.
+    fn handle_agreement(&mut self, now: Now, name: &Name, peer: NodeId, peer_is_synced: bool) {
         if peer_is_synced {
             return self.set_sync(name, SyncState::Whole);
         }
-        if let Some(sync) = self.store.count_agreement(&self.members, name) {
+        self.store.record_agreement(&self.members, name, peer);
+        let was_surveying = self.store.get(name).is_some_and(|it| it.agreements.is_surveying());
+        let awaited = self.review_survey(now, name);
+        if !was_surveying {
+            self.repair.compare_with_awaited(cx!(self), now, name, awaited);
+        }
+    }
+
+    /// Marks a network as in sync if its survey has ended. Otherwise returns the peers that the survey waits for.
+    fn review_survey(&mut self, now: Now, name: &Name) -> Vec<NodeId> {
+        let Some(awaited) = self.store.survey(&self.members, now.mono, name) else {
+            return Vec::new();
+        };
+        // A long transfer can outlast the survey's timeout.
+        if awaited.is_empty() && !self.repair.is_fetching_from_unsurveyed(&self.store, name) {
+            let sync = self.store.sync_after_survey(&self.members, name);
             self.set_sync(name, sync);
         }
+        awaited
     }
 
     /// Treats a finished catch-up like a match with the peer's replica.
     fn check_catch_up(&mut self, now: Now, name: &Name) {
         let Some(network) = self.store.get_mut(name) else { return };
-        if let Some(peer_is_synced) = network.catch_up.take_agreement(now.mono, &network.replica) {
-            self.handle_agreement(name, peer_is_synced);
+        if let Some((peer, is_synced)) = network.catch_up.take_agreement(now.mono, &network.replica)
+        {
+            self.handle_agreement(now, name, peer, is_synced);
         }
     }
 
     pub(super) fn handle_same(&mut self, now: Now, from: NodeId, names: &[(Name, bool)]) {
         for (name, whole) in names {
-            self.handle_agreement(name, *whole);
+            self.handle_agreement(now, name, from, *whole);
             self.repair.record_match(cx!(self), now, name);
             if name.as_str() == CLUSTER_NETWORK {
                 self.handle_roll_call_response(now, from);
@@ -420,7 +440,7 @@ impl Node {
             repair::compare_stored_rows(cx!(self), now, outcome.from, name);
         }
         if let Some(peer_is_synced) = outcome.peer_is_synced {
-            self.handle_agreement(name, peer_is_synced);
+            self.handle_agreement(now, name, outcome.from, peer_is_synced);
         }
         self.check_catch_up(now, name);
         if let Some(peer) = pull.differing_peer {

@@ -5,6 +5,7 @@ mod budget;
 mod bulk;
 mod busy;
 mod clocks;
+mod cold_starts;
 mod components;
 mod deletions;
 mod diff;

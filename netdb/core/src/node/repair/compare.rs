@@ -34,6 +34,11 @@ use crate::{
 const BOOT_WAIT: Duration = Duration::from_secs(2);
 /// The maximum number of networks in one comparison message.
 const MAX_COMPARED_NETWORKS: usize = 64;
+/// The number of peers that a survey asks at once.
+const SURVEY_BATCH: usize = 4;
+/// The number of peers that the node with the lowest ID asks at once. That node finishes first, and the other nodes
+/// then get in sync by matching a peer that is in sync, so a large cluster doesn't compare every pair of nodes.
+const FIRST_NODE_SURVEY_BATCH: usize = 128;
 
 impl Repair {
     /// Starts the period in which a stored peer may still respond.
@@ -54,6 +59,23 @@ impl Repair {
             return;
         };
         self.compare_with(cx, now, name, peer);
+    }
+
+    /// Compares a network with some of the peers that its survey waits for.
+    pub(crate) fn compare_with_awaited(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Now,
+        name: &Name,
+        awaited: Vec<NodeId>,
+    ) {
+        let network = self.networks.get(name).filter(|_| !awaited.is_empty());
+        let Some(name) = network.map(|network| Arc::clone(&network.name)) else { return };
+        let is_first = cx.store.alive_targets(cx.members, &name).first() > Some(&cx.env.id);
+        let count = if is_first { FIRST_NODE_SURVEY_BATCH } else { SURVEY_BATCH };
+        for peer in cx.env.sample(awaited, count) {
+            self.compare_with(cx, now, &name, peer);
+        }
     }
 
     /// Whether a network's comparison is due. Sets the timer again if it fired early.

@@ -137,8 +137,16 @@ impl Repair {
         }
     }
 
-    /// Pulls the peer's entire replica if the local replica is not in sync and has no writes from other
-    /// nodes. Returns whether that is the case.
+    /// Whether a pull is bringing new writes from a peer that the network's survey has not matched.
+    pub(crate) fn is_fetching_from_unsurveyed(&self, store: &Store, name: &Name) -> bool {
+        let pull = self.networks.get(name).and_then(|network| network.pull.as_ref());
+        pull.zip(store.get(name)).is_some_and(|(pull, network)| {
+            pull.has_new_writes && !network.agreements.has_surveyed(pull.from)
+        })
+    }
+
+    /// Pulls the peer's entire replica if the local replica is not in sync and has no writes from other nodes, unless
+    /// earlier pulls have found no such writes either. Returns whether that is the case.
     pub(crate) fn fetch_all_if_empty(
         &mut self,
         cx: &mut Context<'_>,
@@ -149,6 +157,7 @@ impl Repair {
         let own = cx.env.id;
         let Some(network) = cx.store.get(name) else { return true };
         let empty = !cx.store.is_in_sync(cx.members, network)
+            && !network.agreements.is_settled()
             && network.replica.digest().writers().all(|(writer, _)| writer.node == own);
         if empty {
             self.pull(cx, now, peer, name, PullWhat::All(None));
@@ -159,7 +168,8 @@ impl Repair {
     /// Advances a replica that is not in sync, after a comparison with `peer` has found a difference. On a busy network,
     /// every comparison finds a difference, so the replica copies the peer's rows instead of waiting for a match.
     pub(crate) fn catch_up(&mut self, cx: &mut Context<'_>, now: Now, name: &Name, peer: NodeId) {
-        if cx.store.is_synced(cx.members, name) {
+        let is_surveyed = cx.store.get(name).is_some_and(|it| it.agreements.has_surveyed(peer));
+        if is_surveyed || cx.store.is_synced(cx.members, name) {
             return;
         }
         if let Some(pull) = self.running_pull(name) {

@@ -117,14 +117,19 @@ impl CatchUp {
         }
     }
 
-    /// Ends a copy that has arrived and has no unconfirmed rows left. Returns whether its peer was in sync itself.
-    pub(crate) fn take_agreement(&mut self, now: Time, replica: &Replica) -> Option<bool> {
+    /// Ends a copy that has arrived and has no unconfirmed rows left. Returns its peer, and whether the peer was in
+    /// sync itself.
+    pub(crate) fn take_agreement(
+        &mut self,
+        now: Time,
+        replica: &Replica,
+    ) -> Option<(NodeId, bool)> {
         let copy = self.copy.as_mut()?;
         let received = copy.received.filter(|received| now < received.deadline)?;
         copy.resolve(now, |unconfirmed| unconfirmed.retain(|dot| replica.dot(dot).is_some()));
-        self.copy.take_if(|copy| copy.unconfirmed.is_empty())?;
+        let copy = self.copy.take_if(|copy| copy.unconfirmed.is_empty())?;
         self.counted_until = now + DIFFERENCE_SPACING;
-        Some(received.peer_is_synced)
+        Some((copy.peer, received.peer_is_synced))
     }
 }
 
@@ -177,7 +182,9 @@ mod tests {
     #[test]
     fn a_copy_counts_once_and_only_between_its_arrival_and_the_timeout() {
         let replica = Replica::new(Duration::ZERO, 1);
-        for (delay, expected) in [(Duration::ZERO, Some(true)), (CONFIRMATION_TIMEOUT, None)] {
+        for (delay, expected) in
+            [(Duration::ZERO, Some((PEER, true))), (CONFIRMATION_TIMEOUT, None)]
+        {
             let mut catch_up = CatchUp::default();
             catch_up.start_copy(PEER, BTreeSet::new());
             assert_eq!(catch_up.take_agreement(Time(0), &replica), None);

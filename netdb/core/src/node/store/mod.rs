@@ -3,6 +3,7 @@
 //! The store sends no messages. It returns changed rows to the node, which passes them to the other
 //! components.
 
+mod agreements;
 mod catch_up;
 mod inspect;
 mod network;

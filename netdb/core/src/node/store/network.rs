@@ -9,7 +9,7 @@ use netdb_gossip_core::{
     time::Time,
 };
 
-use super::{catch_up::CatchUp, signing::OwnWrites};
+use super::{agreements::Agreements, catch_up::CatchUp, signing::OwnWrites};
 use crate::{
     config::Config,
     entry::{Dot, Lifetime, Writer},
@@ -40,8 +40,7 @@ pub(crate) struct Network {
     /// The sequence number at which this node finished publishing its `Owner` rows; `None` until then.
     pub(crate) complete: Option<u64>,
     pub(super) sync: SyncState,
-    /// The number of times that this replica has matched, or was fetched from, a peer that was not in sync itself.
-    pub(super) unsynced_agreements: u32,
+    pub(crate) agreements: Agreements,
     pub(crate) catch_up: CatchUp,
     /// Restarted nodes whose rows from before the restart are still visible, each with the deadline for dropping those
     /// rows.
@@ -86,7 +85,7 @@ impl Network {
             quota_used: crate::replica::Usage::default(),
             complete: None,
             sync: SyncState::Behind,
-            unsynced_agreements: 0,
+            agreements: Agreements::default(),
             catch_up: CatchUp::default(),
             replace_deadlines: BTreeMap::new(),
             replaced: Shared::default(),
@@ -165,7 +164,7 @@ impl Network {
 
     /// Sets the sync state. Returns whether it changed.
     pub(crate) fn update_sync(&mut self, sync: SyncState) -> bool {
-        self.catch_up = CatchUp::default();
+        (self.agreements, self.catch_up) = Default::default();
         core::mem::replace(&mut self.sync, sync) != self.sync
     }
 

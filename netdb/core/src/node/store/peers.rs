@@ -1,8 +1,11 @@
 //! The live peers of each network, and whether the local replica is in sync with them.
 
-use alloc::sync::Arc;
+use alloc::{sync::Arc, vec::Vec};
 
-use netdb_gossip_core::identity::{Name, NodeId};
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::Time,
+};
 
 use super::{
     Store,
@@ -10,40 +13,47 @@ use super::{
 };
 use crate::node::{NetworkInfo, membership::Membership};
 
-/// The number of times that a replica must match peers that are not in sync themselves, before it counts as in sync.
-const MAX_UNSYNCED_AGREEMENTS: u32 = 3;
-
 impl Store {
     pub(crate) fn is_cluster_synced(&self, members: &Membership) -> bool {
         self.is_synced(members, &self.cluster_name)
     }
 
-    /// Records that the local replica has matched a peer that is not in sync itself. Returns the new sync state after
-    /// enough such matches.
-    pub(crate) fn count_agreement(
+    /// Records that the local replica has matched `peer`, which is not in sync itself.
+    pub(crate) fn record_agreement(&mut self, members: &Membership, name: &Name, peer: NodeId) {
+        self.check_new_peers(members, name);
+        if let Some(network) = self.networks.get_mut(name).filter(|it| it.sync == SyncState::Behind)
+        {
+            network.agreements.record(peer);
+        }
+    }
+
+    /// Begins or continues the [survey](super::agreements) of a network, and returns the peers that it still waits for.
+    /// Returns `None` if no survey is due.
+    pub(crate) fn survey(
         &mut self,
         members: &Membership,
+        now: Time,
         name: &Name,
-    ) -> Option<SyncState> {
-        self.check_new_peers(members, name);
-        let network = self.networks.get_mut(name)?;
-        network.unsynced_agreements += 1;
-        if network.unsynced_agreements >= MAX_UNSYNCED_AGREEMENTS
-            && network.sync == SyncState::Behind
-        {
-            // Nodes that were offline together may all hold the same stale rows. The replica therefore counts as fully
-            // in sync only if a majority of the cluster is reachable.
-            let sync = if members.is_majority_reachable() {
-                SyncState::Whole
-            } else {
-                let here = self.targets(members, name);
-                SyncState::Among(
-                    here.iter().copied().filter(|peer| members.has_record(*peer)).collect(),
-                )
-            };
-            return Some(sync);
+    ) -> Option<Vec<NodeId>> {
+        // The cluster network tells which nodes are attached to the other networks.
+        let knows_peers = *name == *self.cluster_name || self.is_cluster_synced(members);
+        if !knows_peers || !self.networks.get(name)?.agreements.is_settled() {
+            return None;
         }
-        None
+        let peers = self.targets(members, name);
+        let agreements = &mut self.networks.get_mut(name)?.agreements;
+        let elapsed = now.since(agreements.survey(now));
+        Some(peers.iter().copied().filter(|it| agreements.awaits(members, *it, elapsed)).collect())
+    }
+
+    /// The sync state of a replica whose survey has ended. The nodes that are down may hold newer rows, so the replica
+    /// counts as fully in sync only if a majority of the cluster is reachable.
+    pub(crate) fn sync_after_survey(&mut self, members: &Membership, name: &Name) -> SyncState {
+        if members.is_majority_reachable() {
+            return SyncState::Whole;
+        }
+        let here = self.targets(members, name);
+        SyncState::Among(here.iter().copied().filter(|peer| members.has_record(*peer)).collect())
     }
 
     pub(crate) fn describe(&self, members: &Membership, network: &Network) -> NetworkInfo {
@@ -98,7 +108,6 @@ impl Store {
     pub(crate) fn mark_behind(&mut self, name: &Name) {
         if let Some(network) = self.networks.get_mut(name) {
             network.update_sync(SyncState::Behind);
-            network.unsynced_agreements = 0;
         }
     }
 
