@@ -53,6 +53,7 @@ pub mod varint;
 
 pub use draft::Draft;
 pub use drops::{DropReason, Drops};
+pub(crate) use frame::encoded_len;
 pub use frame::{Frame, Frames};
 pub use header::{ClusterTag, FIRST_VERSION, LAST_VERSION, PROVEN_SINCE, SIGNED_SINCE};
 pub(crate) use open::has_cluster_key_proof;

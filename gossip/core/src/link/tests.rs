@@ -257,6 +257,21 @@ fn packets_in_flight_and_bytes_queued_for_an_unresponsive_peer_are_bounded() {
 }
 
 #[test]
+fn a_retransmission_does_not_take_a_full_queue_beyond_its_limit() {
+    let config = Config { queue_bytes: 64 * 1024, ..Config::lan() };
+    let mut net = Net::joined(config, 2, 6);
+    net.nodes[1].up = false;
+    let small: Arc<[u8]> = vec![7; 10].into();
+    while net.with(0, |gossip, now| gossip.send(now, id(1), small.clone(), 0, true)).is_ok() {}
+    let queued = net.nodes[0].gossip.queued(id(1));
+    assert_eq!(queued, 64 * 1024 / 12 * 12, "frames in flight count with their headers too");
+    for _ in 0..300 {
+        net.run(MS);
+        assert!(net.nodes[0].gossip.queued(id(1)) <= queued);
+    }
+}
+
+#[test]
 fn the_congestion_window_grows_to_its_configured_limit_and_no_further() {
     let mut net = pair(7);
     let big: Arc<[u8]> = vec![7; net.nodes[0].gossip.max_frame()].into();

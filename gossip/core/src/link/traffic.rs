@@ -12,7 +12,7 @@ use super::Kind;
 use crate::{
     config::Config,
     membership::Outgoing,
-    packet::{FrameQueue, Framed},
+    packet::{FrameQueue, Framed, encoded_len},
     time::Time,
 };
 
@@ -78,7 +78,7 @@ impl Traffic {
             && self.flight.is_empty()
     }
 
-    /// Bytes of frames queued and in flight.
+    /// Bytes of frames queued and in flight, with their headers.
     pub(super) fn bytes(&self) -> usize {
         self.reliable.bytes() + self.unreliable.bytes() + self.flight_bytes
     }
@@ -100,7 +100,7 @@ impl Traffic {
 
     /// Queues a frame whose size was checked; `false` if the queue is full.
     pub(super) fn push(&mut self, item: Item, limit: usize) -> bool {
-        let room = self.bytes() + item.frame.len() <= limit;
+        let room = self.bytes() + encoded_len(item.frame.len()) <= limit;
         let queue = if item.kind.is_acked() { &mut self.reliable } else { &mut self.unreliable };
         room && queue.push(item).is_ok()
     }
@@ -130,5 +130,5 @@ impl Traffic {
 }
 
 fn total_bytes(items: &[Item]) -> usize {
-    items.iter().map(|item| item.frame.len()).sum()
+    items.iter().map(|item| encoded_len(item.frame.len())).sum()
 }

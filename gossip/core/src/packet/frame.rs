@@ -44,7 +44,7 @@ impl<'a> Iterator for Frames<'a> {
 }
 
 /// Bytes that a frame with a body of `len` bytes takes in a packet.
-pub(super) fn encoded_len(len: usize) -> usize {
+pub(crate) fn encoded_len(len: usize) -> usize {
     1 + varint::len(len as u64) + len
 }
 

@@ -456,7 +456,7 @@ proptest! {
         }
         let mut packet = sealed_body(&body);
         if let Ok(opened) = open(&mut packet, tag(), ME, &keyring()) {
-            let frames: usize = opened.frames.map(|frame| frame::encoded_len(frame.body.len())).sum();
+            let frames: usize = opened.frames.map(|frame| encoded_len(frame.body.len())).sum();
             prop_assert!(frames <= body.len() - 18);
         }
     }
