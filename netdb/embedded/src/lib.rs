@@ -51,11 +51,11 @@
 //! - [`Table::create`] and [`Table::compare_and_set`] check the local view only. If two nodes write the same
 //!   key concurrently, both succeed, and all nodes end up with the same value.
 //! - The deletion of a `Cluster` row wins over every earlier write, even one that a member made while it was cut off.
-//!   Such a write brings the row back only if its member was declared dead before it returned (after three days by
-//!   default, and never in a cluster of two), if it meets only nodes of release 0.4 or earlier, if it is alive for two
-//!   minutes without being able to sync, or if a limit is reached. A node keeps a deletion for absent members for 90
+//!   Such a write brings the row back only if its member was declared lost before it returned, if only nodes of release
+//!   0.4 or earlier have the deletion, or if a limit is reached. A node keeps a deletion for absent members for 90
 //!   days, and keeps 20,000 such deletions per network, or `max_tombstones` if that is less. [`NetDb::health`] reports
-//!   when one of these limits is reached.
+//!   when one of these limits is reached. For a member that was declared dead (after three days by default), a node
+//!   keeps half as many deletions, and reports nothing.
 //! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
 //!   it gets the latest state instead of every step.
 //! - There is no order between rows, even from one writer: a small row can overtake a large row that was written

@@ -44,6 +44,7 @@ mod kind {
     pub(super) const LEASE: u8 = b'l';
     pub(super) const MARKED_WRITERS: u8 = b'm';
     pub(super) const RESTART: u8 = b'x';
+    pub(super) const MISSED_DELETIONS: u8 = b'd';
     pub(super) const SIGNING: u8 = b's';
     /// The key prefix of a signed manifest that is needed to verify stored rows.
     pub(super) const MANIFEST: u8 = b'n';
@@ -119,6 +120,8 @@ pub(crate) struct LoadedState {
     pub(super) lease: Option<Wall>,
     pub(super) restart: Option<AnnouncedRestart>,
     pub(super) marked: Option<MarkedWriters>,
+    /// See [`Node::missed_deletions`](super::Node::missed_deletions). Older releases ignore this record.
+    pub(super) missed_deletions: Vec<(Name, NodeId)>,
     pub(super) signing: Option<SignedSince>,
     /// All stored row manifests, by network. The entries in `rows` are already linked to them.
     pub(super) manifests: Vec<(Name, Arc<Manifest>)>,
@@ -200,6 +203,11 @@ impl Disk {
 
     pub(super) fn put_marked_writers(&mut self, marked: Option<&MarkedWriters>) {
         self.pending.insert(alloc::vec![kind::MARKED_WRITERS], marked.map(codec::encode));
+    }
+
+    pub(super) fn put_missed_deletions(&mut self, missed: &[(Name, NodeId)]) {
+        let record = (!missed.is_empty()).then(|| codec::encode(&missed));
+        self.pending.insert(alloc::vec![kind::MISSED_DELETIONS], record);
     }
 
     pub(super) fn put_generation(&mut self, generation: Generation) {
@@ -393,6 +401,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<LoadedSta
         lease: single.get(&kind::LEASE).and_then(|bytes| codec::decode(bytes).ok()),
         restart: single.get(&kind::RESTART).and_then(|bytes| codec::decode(bytes).ok()),
         marked: single.get(&kind::MARKED_WRITERS).and_then(|bytes| codec::decode(bytes).ok()),
+        missed_deletions: record(&single, kind::MISSED_DELETIONS, "report").unwrap_or_default(),
         peers,
         attachments,
         rows,

@@ -147,7 +147,7 @@ impl Node {
 
     /// The networks in which a limit has purged the tombstone of a `Cluster` row before an absent member received it,
     /// each with the member that has been away longest. If that member has a write of the row that no other node has
-    /// seen, the row returns with the member. A restart of this node clears the list.
+    /// seen, the row returns with the member.
     pub fn missed_deletions(&self) -> Vec<(Name, NodeId)> {
         self.store.missed_deletions(&self.members)
     }

@@ -30,6 +30,8 @@ use crate::{
 const FRESH_RECORD_AGE_US: u64 = 10_000_000;
 /// If a node was marked as failed for at least this long and returns without having restarted, it was partitioned.
 const MIN_PARTITION_TIME: Duration = Duration::from_millis(500);
+/// The maximum number of comparisons with returned members in one housekeeping round. Later rounds make the rest.
+const MAX_AWAY_COMPARISONS: usize = 16;
 
 impl Node {
     /// Sets the nodes that an administrator declared lost: while they are down, they count as nodes
@@ -401,8 +403,17 @@ impl Node {
             self.repair.compare_soon(&mut self.env, now, &cluster);
         }
         self.review_absences(now);
-        self.members.review_away(now.mono);
+        self.review_away_members(now);
         self.store.prune_retired_writers(&mut self.env, &self.members, now);
+    }
+
+    /// Updates the members for which tombstones are held, and compares with those that must still match.
+    fn review_away_members(&mut self, now: Now) {
+        let unmatched = self.members.review_away(&self.store, now.mono);
+        for (node, name) in self.env.sample(unmatched, MAX_AWAY_COMPARISONS) {
+            self.repair.compare_with(cx!(self), now, &name, node);
+        }
+        self.store.save_missed_deletions(&mut self.env, &self.members);
     }
 
     /// Drops the rows and all other in-memory state of a node that is down.

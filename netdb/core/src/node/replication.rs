@@ -94,6 +94,9 @@ impl Node {
     /// sync itself, all other peers must match too. This lets nodes that have all just started accept their common
     /// state.
     fn handle_agreement(&mut self, now: Now, name: &Name, peer: NodeId, peer_is_synced: bool) {
+        if self.store.contains(name) {
+            self.members.record_match(peer, name);
+        }
         if peer_is_synced {
             return self.set_sync(name, SyncState::Whole);
         }

@@ -30,7 +30,10 @@ use self::{
     table_names::TableNames,
     tombstone_expiry::TombstoneExpiry,
 };
-pub(crate) use self::{signed::Usage, tombstone_expiry::may_be_held};
+pub(crate) use self::{
+    signed::Usage,
+    tombstone_expiry::{Undelivered, may_be_held},
+};
 use crate::{
     clock::Clock,
     digest::Digest,
@@ -328,21 +331,21 @@ impl Replica {
 
     /// Purges expired tombstones, and the oldest tombstones beyond the limit. Returns the purged tombstones.
     pub fn purge(&mut self, now: Time) -> Vec<Arc<Entry>> {
-        self.purge_at(now, Wall(u64::MAX), None)
+        self.purge_at(now, Wall(u64::MAX), Undelivered::default())
     }
 
     /// Like [`purge`](Self::purge), but restarts the lifetime of tombstones whose timestamp is ahead of `cluster_time`,
-    /// or which have arrived since `undelivered_since`, unless a limit is reached.
+    /// or which may be `undelivered`, unless a limit is reached.
     pub(crate) fn purge_at(
         &mut self,
         now: Time,
         cluster_time: Wall,
-        undelivered_since: Option<Time>,
+        undelivered: Undelivered,
     ) -> Vec<Arc<Entry>> {
         let mut purged = Vec::new();
         while let Some(dot) = self.expiry.next(now) {
             let Some(entry) = self.dot(&dot).cloned() else { break };
-            if self.expiry.renew((now, cluster_time), &entry, undelivered_since) {
+            if self.expiry.renew((now, cluster_time), &entry, undelivered) {
                 continue;
             }
             self.rows.remove(&entry.row);
@@ -351,6 +354,11 @@ impl Replica {
             purged.push(entry);
         }
         purged
+    }
+
+    /// Whether the replica has a tombstone of the kind that is held for absent members.
+    pub(crate) fn has_holdable_tombstones(&self) -> bool {
+        self.expiry.has_holdable()
     }
 
     /// Whether a limit has purged an undelivered tombstone that arrived at or after `away_since`.

@@ -21,6 +21,15 @@ pub(crate) const MAX_HELD: usize = 20_000;
 /// absent member dead.
 pub(crate) const MAX_HOLD_TIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
+/// The arrival times from which tombstones may not have reached other nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Undelivered {
+    pub(crate) to_members: Option<Time>,
+    /// The same for nodes that may never appear: expired members, and nodes that are not members yet. Tombstones are
+    /// held for them only up to half of the limits, so that room remains for the members.
+    pub(crate) to_others: Option<Time>,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct TombstoneExpiry {
     life: Duration,
@@ -31,6 +40,8 @@ pub(super) struct TombstoneExpiry {
     by_place: BTreeMap<u64, Dot>,
     /// The number of held tombstones.
     held: usize,
+    /// The number of tombstones that [may be held](may_be_held).
+    holdable: usize,
     /// The latest arrival of a tombstone that should have been held, but was purged because of a limit.
     dropped: Option<Time>,
 }
@@ -52,7 +63,7 @@ pub(crate) fn may_be_held(entry: &Entry) -> bool {
 impl TombstoneExpiry {
     pub(super) fn new(life: Duration, limit: usize) -> Self {
         let (due, by_dot, by_place) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        Self { life, limit, due, by_dot, by_place, held: 0, dropped: None }
+        Self { life, limit, due, by_dot, by_place, held: 0, holdable: 0, dropped: None }
     }
 
     /// Adds a tombstone that was written `age` ago. False if it has expired already.
@@ -66,19 +77,20 @@ impl TombstoneExpiry {
 
     /// Restarts the lifetime of a tombstone that is due but still needed, unless a limit is reached. Otherwise removes
     /// the tombstone, and returns `false`.
-    ///
-    /// A member may have missed the tombstones that have arrived since `undelivered_since`.
     pub(super) fn renew(
         &mut self,
         (now, cluster_time): (Time, Wall),
         entry: &Entry,
-        undelivered_since: Option<Time>,
+        undelivered: Undelivered,
     ) -> bool {
         let Some(Timer { arrived, .. }) = self.remove(entry) else { return false };
-        let is_undelivered =
-            may_be_held(entry) && undelivered_since.is_some_and(|since| arrived >= since);
-        let is_held =
-            is_undelivered && self.held < MAX_HELD && cluster_time < Wall(entry.at) + MAX_HOLD_TIME;
+        let is_needed =
+            |to: Option<Time>| may_be_held(entry) && to.is_some_and(|since| arrived >= since);
+        let is_undelivered = is_needed(undelivered.to_members);
+        let max_held = if is_undelivered { MAX_HELD } else { MAX_HELD.min(self.limit) / 2 };
+        let is_held = (is_undelivered || is_needed(undelivered.to_others))
+            && self.held < max_held
+            && cluster_time < Wall(entry.at) + MAX_HOLD_TIME;
         let due = now + self.life;
         let has_room = self.due.len() < self.limit && due > now;
         if has_room && (is_held || Clock::is_expiry_postponed(cluster_time, entry)) {
@@ -96,6 +108,7 @@ impl TombstoneExpiry {
         self.by_dot.insert(entry.dot, timer);
         self.by_place.insert(entry.place(), entry.dot);
         self.held += usize::from(timer.is_held);
+        self.holdable += usize::from(may_be_held(entry));
     }
 
     fn remove(&mut self, entry: &Entry) -> Option<Timer> {
@@ -103,6 +116,7 @@ impl TombstoneExpiry {
         self.due.remove(&(timer.due, entry.dot));
         self.by_place.remove(&entry.place());
         self.held -= usize::from(timer.is_held);
+        self.holdable = self.holdable.saturating_sub(usize::from(may_be_held(entry)));
         Some(timer)
     }
 
@@ -126,6 +140,10 @@ impl TombstoneExpiry {
     pub(super) fn next_due(&self) -> Option<Time> {
         let first = self.due.first().map(|(due, _)| *due);
         if self.due.len() > self.limit { Some(Time(0)) } else { first }
+    }
+
+    pub(super) fn has_holdable(&self) -> bool {
+        self.holdable > 0
     }
 
     /// Whether a limit has purged an undelivered tombstone that arrived at or after `away_since`.

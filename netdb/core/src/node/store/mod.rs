@@ -77,6 +77,8 @@ pub(crate) struct Store {
     /// Retired writers (which have finished writing and have no rows left) that are marked for removal. They are
     /// forgotten once no absent node can hold their rows.
     marked: Option<MarkedWriters>,
+    /// The [missed deletions](Self::missed_deletions) that are on disk.
+    saved_misses: Vec<(Name, NodeId)>,
     signing: Signing,
     watchers: Watchers,
 }
@@ -92,6 +94,7 @@ impl Store {
             clock: Clock::resume(loaded.clock),
             unsaved_writers: BTreeSet::new(),
             marked: loaded.marked.clone(),
+            saved_misses: loaded.missed_deletions.clone(),
             signing: Signing::new(loaded.signing),
             watchers: Watchers::default(),
         }

@@ -8,7 +8,7 @@ use netdb_gossip_core::{
     time::Now,
 };
 
-use super::Store;
+use super::{Network, Store};
 use crate::{
     clock::{Clock, MAX_AHEAD, STAMP_HORIZON},
     entry::{Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
@@ -233,7 +233,7 @@ impl Store {
     ) {
         let cluster_time = env.cluster_time(now);
         let Some(network) = self.networks.get_mut(name) else { return };
-        for entry in network.replica.purge_at(now.mono, cluster_time, members.undelivered_since()) {
+        for entry in network.replica.purge_at(now.mono, cluster_time, members.undelivered()) {
             if entry.row.lifetime == Lifetime::Cluster {
                 env.disk.remove_row(name, &entry.row);
                 self.release_manifest(env, name, &entry);
@@ -245,11 +245,25 @@ impl Store {
 
     /// See [`Node::missed_deletions`](crate::node::Node::missed_deletions).
     pub(crate) fn missed_deletions(&self, members: &Membership) -> Vec<(Name, NodeId)> {
-        let Some((node, since)) = members.away_members().min_by_key(|(_, since)| *since) else {
+        let Some((longest, since)) = members.away_members().min_by_key(|(_, since)| *since) else {
             return Vec::new();
         };
-        let affected = self.iter().filter(|it| it.replica.has_dropped_tombstone_since(since));
-        affected.map(|network| (Name::clone(&network.name), node)).collect()
+        let is_away = |node: &NodeId| members.away_members().any(|(away, _)| away == *node);
+        let missed_by = |network: &Network| {
+            let saved = self.saved_misses.iter().find(|(name, _)| *name == *network.name);
+            let dropped = network.replica.has_dropped_tombstone_since(since).then_some(longest);
+            saved.map(|(_, node)| *node).filter(is_away).or(dropped)
+        };
+        self.iter().filter_map(|it| Some((Name::clone(&it.name), missed_by(it)?))).collect()
+    }
+
+    /// Stores the [missed deletions](Self::missed_deletions), so that they are still reported after a restart.
+    pub(crate) fn save_missed_deletions(&mut self, env: &mut Env, members: &Membership) {
+        let missed = self.missed_deletions(members);
+        if missed != self.saved_misses {
+            env.disk.put_missed_deletions(&missed);
+            self.saved_misses = missed;
+        }
     }
 
     /// Sets the timer of the next purge.

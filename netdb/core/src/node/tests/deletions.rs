@@ -94,7 +94,70 @@ fn a_tombstone_expires_once_each_member_has_been_back_even_if_they_never_meet() 
 }
 
 #[test]
-fn no_tombstone_is_held_for_a_member_that_was_declared_dead() {
+fn a_tombstone_is_held_for_a_member_that_is_alive_but_cannot_sync() {
+    for is_restarted in [false, true] {
+        let mut net = cluster(2, |_| {});
+        update_and_delete_apart(&mut net);
+        // These rows make the transfers in both directions too large for a packet.
+        for (host, key) in [(0, "large-0"), (1, "large-1")] {
+            net.hosts.iter_mut().for_each(|host| host.node = None);
+            net.start(host);
+            net.write(host, Lifetime::Cluster, key, Operation::Create, &[1; 10_000]).unwrap();
+        }
+        net.no_streams.extend([0, 1]);
+        net.hosts[1].node = None;
+        net.start(0);
+        net.run(if is_restarted { Duration::ZERO } else { LONG });
+        net.start(1);
+        net.run(LONG * 2);
+        net.no_streams.clear();
+        net.run(LONG);
+        for host in 0..2 {
+            assert!(net.dots(host).keys().eq(["large-0", "large-1"]), "node {host}");
+            assert_eq!(tombstones(&net, host), 0);
+        }
+    }
+}
+
+/// Returns three nodes, of which node 2 has updated the row unseen, was switched off and has expired.
+fn cluster_with_expired_member(max_tombstones: usize) -> Net {
+    let mut net = cluster(3, |config| {
+        (config.give_up_after, config.max_tombstones) = (Some(LONG), max_tombstones);
+    });
+    net.cut.extend([(2, 0), (2, 1)]);
+    net.write(2, Lifetime::Cluster, "k", Operation::Update, b"unseen").unwrap();
+    net.hosts[2].node = None;
+    net.cut.clear();
+    net.run(LONG * 2);
+    assert_eq!(net.node(0).members.current_members().count(), 2);
+    net
+}
+
+#[test]
+fn a_deletion_wins_over_an_unseen_write_of_a_member_that_has_expired() {
+    let mut net = cluster_with_expired_member(100);
+    net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
+    net.run(LONG * 2);
+    net.start(2);
+    net.run(LONG * 2);
+    for host in 0..3 {
+        assert_eq!((net.values(host).len(), tombstones(&net, host)), (0, 0), "node {host}");
+    }
+}
+
+#[test]
+fn an_expired_member_leaves_half_of_the_limit_to_other_members_and_is_not_reported() {
+    let mut net = cluster_with_expired_member(10);
+    for key in (0..8).map(|n| format!("row-{n}")) {
+        net.write(0, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
+        net.write(0, Lifetime::Cluster, &key, Operation::Delete, b"").unwrap();
+    }
+    net.run(LONG);
+    assert!(tombstones(&net, 0) == 5 && missed(&net).is_empty());
+}
+
+#[test]
+fn no_tombstone_is_held_for_a_member_that_was_declared_lost() {
     let mut net = cluster(2, |_| {});
     update_and_delete_apart(&mut net);
     let lost = [net.id(1)].into();
@@ -113,9 +176,16 @@ fn the_time_limit_purges_a_held_tombstone_and_is_reported_until_the_member_retur
     }
     net.run(LIFE * 2);
     assert_eq!((tombstones(&net, 0), missed(&net)), (0, [(name("net"), net.id(1))].into()));
+    net.start(0);
+    net.run(LONG);
+    assert_eq!(missed(&net), [(name("net"), net.id(1))], "the report survives a restart");
     net.start(1);
     net.run(LONG);
     assert!(net.agree() && missed(&net).is_empty());
+    net.hosts[1].node = None;
+    net.start(0);
+    net.run(LONG);
+    assert!(missed(&net).is_empty());
 }
 
 #[test]
