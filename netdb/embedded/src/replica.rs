@@ -126,9 +126,10 @@ impl NetDb {
     /// - The secret determines the cluster ID. Groups that started separately are partitions of one cluster.
     /// - A running replica resolves `peers` again about every five seconds, more often at first, and contacts
     ///   addresses at which it knows no live member. Two groups merge when a replica in one reaches a replica
-    ///   in the other. Rows from both are kept; for the same `Cluster` key, the later write wins. A replica
-    ///   that reached none of its `peers` keeps its deletions for the merge. A larger group keeps them only for
-    ///   [`tombstone_life`](crate::Settings::tombstone_life), after which the other group's earlier write can win.
+    ///   in the other. Rows from both are kept; for the same `Cluster` key, the later write wins. While
+    ///   any entry of `peers` is unreachable, a replica keeps up to 10,000 deletions per network for the merge, for 90
+    ///   days. If `peers` doesn't list the other group yet, deletions are kept only for
+    ///   [`tombstone_life`](crate::Settings::tombstone_life), after which that group's earlier write can win.
     /// - Until then, [`wait_synced`](crate::Network::wait_synced) and
     ///   [`leader_hint`](crate::Network::leader_hint) cover only this replica's group, and the other group's
     ///   rows arrive shortly after its members. An empty table doesn't prove that the cluster is new.

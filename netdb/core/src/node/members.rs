@@ -41,7 +41,7 @@ impl Node {
     }
 
     /// Sets whether this node expects to merge with nodes that it has never met. Meanwhile, it keeps the tombstones of
-    /// `Cluster` rows as it does for an absent member, because those nodes may have earlier writes of the rows.
+    /// `Cluster` rows as it does for an expired member, because those nodes may have earlier writes of the rows.
     pub fn set_expects_merge(&mut self, expects_merge: bool) {
         self.members.set_expects_merge(expects_merge);
     }

@@ -96,13 +96,32 @@ impl Driver {
         let Some(replica) = &mut self.replica else { return };
         let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
         replica.awaits_first_peer = members.count() <= 1;
-        self.node.set_expects_merge(replica.awaits_first_peer);
+        self.review_expected_merge();
     }
 
     pub(crate) fn mark_caught_up(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         replica.awaits_first_peer = false;
-        self.node.set_expects_merge(false);
+        self.review_expected_merge();
+    }
+
+    /// Records the result of the latest attempt to contact an entry of the peer list. Returns the previous error.
+    pub(crate) fn set_peer_error(
+        &mut self,
+        peer: &str,
+        error: Option<PeerError>,
+    ) -> Option<PeerError> {
+        let unreached = &mut self.replica.as_mut()?.unreached;
+        let previous = unreached.remove(peer);
+        unreached.extend(error.map(|error| (peer.to_owned(), error)));
+        self.review_expected_merge();
+        previous
+    }
+
+    /// A peer that was not reached may belong to a group that this replica has never met.
+    fn review_expected_merge(&mut self) {
+        let Some(replica) = &self.replica else { return };
+        self.node.set_expects_merge(replica.awaits_first_peer || !replica.unreached.is_empty());
     }
 
     pub(crate) fn awaits_first_peer(&self) -> bool {

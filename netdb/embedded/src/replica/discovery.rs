@@ -233,13 +233,11 @@ fn other(error: impl std::error::Error) -> PeerError {
 
 /// Records the result of an attempt to contact `peer`. Consecutive failures of one kind are logged only once.
 fn report(driver: &mut Driver, peer: &str, result: Result<(), PeerError>) {
-    let Some(replica) = &mut driver.replica else { return };
-    let previous = replica.unreached.remove(peer);
-    if let Err(error) = result {
-        if previous.as_ref().map(discriminant) != Some(discriminant(&error)) {
-            tracing::warn!(peer, %error, "failed to reach a peer; retrying");
-        }
-        replica.unreached.insert(peer.to_owned(), error);
+    let previous = driver.set_peer_error(peer, result.clone().err());
+    if let Err(error) = result
+        && previous.as_ref().map(discriminant) != Some(discriminant(&error))
+    {
+        tracing::warn!(peer, %error, "failed to reach a peer; retrying");
     }
 }
 

@@ -94,12 +94,7 @@ impl Replica {
             let members = handle(node)?.members().await?;
             let is_known = members.iter().any(|info| is_live(info) && info.member.addr == peer);
             let error = if is_known { None } else { self.merge_with(node, peer).await? };
-            let report = move |driver: &mut Driver| {
-                let Some(replica) = &mut driver.replica else { return };
-                replica.unreached.remove(&peer.to_string());
-                replica.unreached.extend(error.map(|error| (peer.to_string(), error)));
-            };
-            handle(node)?.call(report).await?;
+            handle(node)?.call(move |it| it.set_peer_error(&peer.to_string(), error)).await?;
             sleep(interval).await;
             interval = (interval * 2).min(MAX_INTERVAL);
         }

@@ -111,7 +111,11 @@ impl Membership {
 
     /// See [`Node::set_expects_merge`](crate::node::Node::set_expects_merge).
     pub(crate) fn set_expects_merge(&mut self, expects_merge: bool) {
-        self.away.expects_merge = expects_merge;
+        if core::mem::replace(&mut self.away.expects_merge, expects_merge) && !expects_merge {
+            // The merge has only begun. As after a start, no member counts as up to date until it has been observed.
+            self.away.reviews.clear();
+            self.away.members.values_mut().for_each(|member| member.since = Time(0));
+        }
     }
 
     /// Which nodes may lack the writes that this node has received, and since when.

@@ -226,3 +226,33 @@ fn a_node_that_hears_nothing_does_not_make_healthy_nodes_hide_each_others_rows()
         }
     });
 }
+
+#[test]
+fn a_deletion_wins_when_two_groups_that_have_never_met_merge() {
+    for_each_seed(seeds(), async |seed| {
+        let settings = Settings { tombstone_life: Duration::from_secs(5), ..Settings::lan() };
+        let mut cluster = Cluster::with_settings(4, seed, settings).await;
+        cluster.partition(&[0, 1]);
+        for index in 0..4 {
+            cluster.kill(index).await;
+        }
+        for index in 0..4 {
+            cluster.restart_without_disk(index).await;
+        }
+        let mut tables = Vec::new();
+        for index in 0..4 {
+            tables.push(table(&cluster, index, Lifetime::Cluster).await);
+        }
+        tables[2].upsert("apple", "40").await.unwrap();
+        sleep(Duration::from_secs(5)).await;
+        tables[0].upsert("apple", "50").await.unwrap();
+        tables[0].delete("apple").await.unwrap();
+        sleep(Duration::from_secs(200)).await;
+        cluster.heal();
+        sleep(Duration::from_secs(30)).await;
+        assert_eq!(converged_row_counts(&cluster, &tables).await, [0; 4]);
+        sleep(Duration::from_secs(200)).await;
+        let networks = cluster.node(0).networks().await.unwrap();
+        assert_eq!(networks.iter().find(|it| it.name.as_str() == "shop").unwrap().tombstones, 0);
+    });
+}
