@@ -46,6 +46,12 @@ pub enum HealthProblem {
         /// The name of the member that has been away longest, or else its ID.
         member: String,
     },
+    /// This network is too large for this node's limits, so the node lacks some of its rows and may never get in sync.
+    #[error(
+        "network {0} exceeds this node's size limit, so rows of other nodes are missing; raise `max_entries` and \
+         `max_bytes` to the values of the other nodes"
+    )]
+    TooLarge(Name),
 }
 
 impl NetDb {
@@ -74,8 +80,11 @@ fn problems(driver: &Driver) -> Vec<HealthProblem> {
             problems.push(HealthProblem::Conflict);
         }
     }
-    let behind = node.networks().into_iter().filter(|info| !info.synced);
+    let too_large = node.overflowing_networks(driver.now());
+    let behind =
+        node.networks().into_iter().filter(|it| !it.synced && !too_large.contains(&it.name));
     problems.extend(behind.map(|info| HealthProblem::NotSynced(info.name)));
+    problems.extend(too_large.into_iter().map(HealthProblem::TooLarge));
     problems.extend(node.duplicate().map(|(addr, _)| HealthProblem::Duplicate(addr)));
     if let StorageState::Failing { error, .. } = driver.disk.state() {
         problems.push(HealthProblem::Storage(error));

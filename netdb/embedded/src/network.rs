@@ -125,6 +125,8 @@ impl Network {
     /// Waits until this node has caught up since it started or attached, or finds that it has no peers. It then holds
     /// the rows that a peer held at that time, or newer versions, and no row that the peer had deleted. Later writes may
     /// still be in transit. Before that the tables can be used, but rows may be missing.
+    ///
+    /// This method has no timeout. If it doesn't return, [`NetDb::health`] gives the reason.
     pub async fn wait_synced(&self) -> Result<(), SyncError> {
         let name = self.name.clone();
         self.db.call_with_reply(move |driver, reply| driver.wait_synced(name, reply)).await?

@@ -100,6 +100,11 @@ impl Node {
         self.store.is_synced(&self.members, name)
     }
 
+    /// The networks in which this node refuses rows of its peers, because its own size limits are too low for them.
+    pub fn overflowing_networks(&self, now: Now) -> Vec<Name> {
+        self.store.overflowing_networks(&self.env, now.mono)
+    }
+
     /// Writes one row. It is sent to the peers when the outputs are drained next. Acknowledge a
     /// `Cluster` write to its caller when [`Receipt::commit`] is durable.
     ///

@@ -27,7 +27,7 @@ use super::{
     reach::{self, Reach},
     refused::refused_by,
     replies, resolvers, roster, routing, saved_ruleset, services, settings, shared_names, stranded,
-    underlay, wireguard,
+    sync, underlay, wireguard,
 };
 use crate::{diagnose::Context, policies::listing::Overview};
 
@@ -84,6 +84,7 @@ const CHECKS: &[Check] = &[
     Check(Passive, Containers, |it| later(resolvers::examine(&it.context.dns).map(Ok))),
     Check(Passive, Containers, |_| now(host::failed_operations())),
     Check(Passive, Containers, |it| later(stranded::examine(it).map(Ok))),
+    Check(Passive, Host, |it| later(sync::check_size_limits(&it.context.db))),
     Check(Passive, Host, |it| later(it.context.unsynced.examine(&it.context.db))),
     Check(Passive, Services, |it| later(cut_off::absent_hosts(it))),
     Check(Passive, Services, |it| later(services::examine(&it.context.services).map(Ok))),

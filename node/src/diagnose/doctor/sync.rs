@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{Name, NetDb, Stopped};
+use netdb::{HealthProblem, Name, NetDb, Stopped};
 use netnode_api::doctor::{Cause, Finding};
 use tokio::time::Instant;
 
@@ -53,6 +53,18 @@ impl Unsynced {
         );
         Some(fault(Cause::Blocked, what))
     }
+}
+
+/// Returns a fault if this host refuses rows of other hosts because of its own size limits.
+pub(super) async fn check_size_limits(db: &NetDb) -> Result<Option<Finding>, Stopped> {
+    Ok(db.health().await?.into_iter().find_map(|problem| {
+        let HealthProblem::TooLarge(scope) = problem else { return None };
+        let what = format!(
+            "scope {scope} exceeds this host's size limit, so rows of other hosts are missing here. Raise the \
+             `max_entries` and `max_bytes` settings to the values of the other hosts"
+        );
+        Some(fault(Cause::Setting, what))
+    }))
 }
 
 #[cfg(test)]

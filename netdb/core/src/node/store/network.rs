@@ -49,6 +49,8 @@ pub(crate) struct Network {
     pub(super) replaced: Shared<BTreeMap<NodeId, Writer>>,
     /// The writers of recently refused writes, each with the time until which this node doesn't fetch its writes.
     refused: BTreeMap<Writer, Time>,
+    /// When a peer's write was last refused because the replica had reached its size limit.
+    pub(super) overflowed_at: Option<Time>,
     /// A random ID of this replica, which changes when the replica is recreated.
     pub(crate) copy: u64,
     /// The live nodes attached to the network, this one excluded.
@@ -90,6 +92,7 @@ impl Network {
             replace_deadlines: BTreeMap::new(),
             replaced: Shared::default(),
             refused: BTreeMap::new(),
+            overflowed_at: None,
             copy,
             peers: CachedNodes::default(),
             alive: CachedNodes::default(),

@@ -4,7 +4,13 @@
 //! therefore still write up to its quota, which is the limit divided by the number of members. An update that doesn't
 //! enlarge its row is always accepted.
 
-use netdb_gossip_core::identity::NodeId;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use netdb_gossip_core::{
+    identity::{Name, NodeId},
+    time::Time,
+};
 
 use super::{Store, signing::SignedSince};
 use crate::{
@@ -13,7 +19,23 @@ use crate::{
     replica::{Replica, Usage},
 };
 
+/// How long a refused write is reported after the next comparison is due. The write is fetched and refused again within
+/// that time, unless it was deleted.
+const OVERFLOW_REPORT_TIME: Duration = Duration::from_secs(90);
+
 impl Store {
+    /// See [`Node::overflowing_networks`](crate::node::Node::overflowing_networks).
+    pub(crate) fn overflowing_networks(&self, env: &Env, now: Time) -> Vec<Name> {
+        let config = &env.config;
+        let report_time = config.compare_interval_max + OVERFLOW_REPORT_TIME;
+        let overflowing = self.iter().filter(|it| {
+            it.overflowed_at.is_some_and(|at| now < at + report_time)
+                && (it.replica.live() >= config.max_entries
+                    || it.replica.bytes() >= config.max_bytes)
+        });
+        overflowing.map(|network| Name::clone(&network.name)).collect()
+    }
+
     /// Checks that this node may write a row of `size` bytes, replacing a row of `replaced` bytes.
     pub(super) fn check_capacity(
         &self,

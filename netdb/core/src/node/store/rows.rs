@@ -144,6 +144,7 @@ impl Store {
         let Some(network) = self.networks.get_mut(name) else { return MergeOutcome::Rejected };
         if !has_room {
             network.refuse(now.mono, entry.dot.writer);
+            network.overflowed_at = Some(now.mono);
             env.stats.rows_refused += 1;
             return MergeOutcome::Rejected;
         }

@@ -256,3 +256,24 @@ fn a_deletion_wins_when_two_groups_that_have_never_met_merge() {
         assert_eq!(networks.iter().find(|it| it.name.as_str() == "shop").unwrap().tombstones, 0);
     });
 }
+
+#[test]
+fn a_node_whose_size_limit_is_too_low_reports_that_until_the_limit_is_raised() {
+    for_each_seed(seeds(), async |seed| {
+        let cluster = Cluster::new(2, seed).await;
+        let rows = table(&cluster, 0, Lifetime::Cluster).await;
+        for number in 0..100 {
+            rows.upsert(format!("row-{number}"), "").await.unwrap();
+        }
+        let db = cluster.node(1);
+        db.reload(Settings { max_entries: 20, ..Settings::lan() }).await.unwrap();
+        let shop = db.attach("shop").await.unwrap();
+        for _ in 0..30 {
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(db.health().await.unwrap(), [HealthProblem::TooLarge(shop.name().clone())]);
+        }
+        db.reload(Settings::lan()).await.unwrap();
+        timeout(Duration::from_secs(60), shop.wait_synced()).await.unwrap().unwrap();
+        assert_eq!(db.health().await.unwrap(), []);
+    });
+}
