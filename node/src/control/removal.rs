@@ -51,10 +51,7 @@ pub(super) async fn remove(
         away = control.networks.silent_hosts(id).await?;
     }
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
-        let message = format!("cannot remove network {name}: it still has devices");
-        let hint =
-            "list the devices with `netdbctl device ls`, and remove them with `netdbctl device rm`";
-        return Err(Problem::new(Code::Conflict, message).with_hint(hint).into());
+        return Err(has_devices_error(&name).into());
     }
     let nodes = control.endpoints.rows.nodes_on(id).await?;
     if !nodes.is_empty() {
@@ -103,6 +100,13 @@ async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
     control.networks.remove_rules(&name, &rules, Reach::Known).await?;
     control.record_network_event(name.as_str(), "had its kept policy rules removed").await;
     Ok(true)
+}
+
+fn has_devices_error(network: &str) -> Problem {
+    let message = format!("cannot remove network {network}: it still has devices");
+    let hint =
+        "list the devices with `netdbctl device ls`, and remove them with `netdbctl device rm`";
+    Problem::new(Code::Conflict, message).with_hint(hint)
 }
 
 /// The error for a network that still has endpoints on these nodes.
