@@ -3,8 +3,8 @@
 
 use netnode_plan::{
     host::firewall::{
-        Base, Ct, Elements, Expr, Field, HALF_CLOSED, Header, Hook, Kind, Meta, Refusal, Register,
-        Rule, Set, Target, Verdict,
+        Base, Ct, Expr, Field, HALF_CLOSED, Header, Hook, Kind, Meta, Refusal, Register, Rule, Set,
+        Target, Verdict,
     },
     records::{Family, LinkName},
 };
@@ -95,7 +95,7 @@ fn fields(mut number: u32, length: u32) -> Vec<Field> {
 }
 
 /// Decodes the set elements in one dump message.
-pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
+pub(super) fn elements(read: AttributeReader<'_>) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
     let list = read.nested(set::LIST_ELEMENTS).map(AttributeReader::all).into_iter().flatten();
     let element = |(_, bytes)| {
         let element = AttributeReader(bytes);
@@ -106,7 +106,7 @@ pub(super) fn elements(read: AttributeReader<'_>) -> Elements {
         let plain = element.number(set::ELEM_FLAGS).unwrap_or(0) == 0;
         Some((key, if plain { value.unwrap_or_default() } else { b"other".to_vec() }))
     };
-    list.filter_map(element).collect()
+    list.filter_map(element)
 }
 
 /// Decodes the value of a map element. A jump is represented by the name of its chain.

@@ -49,8 +49,8 @@ use std::{fs::File, io, mem};
 
 use netlink_packet_core::NLM_F_REQUEST;
 use netnode_plan::host::firewall::{
-    Chain, DOMAIN_SET_PREFIX, ENGINE_USER, Edits, IPTABLES_FORWARD, Layer, SeenFirewall, Set,
-    TABLE, Table, Tables, testing::TEST_TABLE,
+    Chain, DOMAIN_SET_PREFIX, ENGINE_USER, Edits, Elements, IPTABLES_FORWARD, Layer, SeenFirewall,
+    Set, TABLE, Table, Tables, testing::TEST_TABLE,
 };
 
 pub(super) use self::dns_redirect::{
@@ -278,17 +278,22 @@ fn read_elements(
     set: &mut Set,
     mut dump: impl FnMut() -> io::Result<Vec<Vec<u8>>>,
 ) -> io::Result<()> {
+    let mut previous = Vec::new();
     for _ in 0..MAX_READ_ATTEMPTS {
         let parts = dump()?;
-        let mut found = Set::new(&set.key, &set.value);
-        for read in parts.iter().filter_map(|bytes| body(bytes)) {
-            found.elements.extend(decode::elements(read));
+        // The second dump is usually identical to the first, and then needs no decoding.
+        if parts == previous {
+            return Ok(());
         }
-        let is_whole = parts.len() < 2 || found == *set;
-        set.elements.append(&mut found.elements);
+        let all = parts.iter().filter_map(|bytes| body(bytes)).flat_map(decode::elements);
+        // Building a map in bulk is several times faster than inserting thousands of elements in hash order.
+        let mut found: Elements = all.collect();
+        let is_whole = parts.len() < 2 || found == set.elements;
+        set.elements.append(&mut found);
         if is_whole {
             return Ok(());
         }
+        previous = parts;
     }
     Err(kept_changing("an nftables set"))
 }

@@ -222,6 +222,10 @@ fn add_set_edits(edits: &mut Vec<Edit>, wanted: BTreeMap<String, Set>, there: &T
     for (name, Set { key, value, elements: mut new, is_timed }) in wanted {
         let mut gone = Elements::new();
         if let Some(Set { elements: there, .. }) = there.sets.get(&name) {
+            // One pass over both sets is much faster than a lookup for each element.
+            if new == *there {
+                continue;
+            }
             let stale = there.iter().filter(|(key, value)| new.get(*key) != Some(*value));
             gone.extend(stale.map(|(key, value)| (key.clone(), value.clone())));
             new.retain(|key, value| there.get(key) != Some(value));
