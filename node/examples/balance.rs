@@ -121,14 +121,14 @@ impl Rules {
 
     fn serve(&mut self, vip: IpAddr, backends: u8) {
         let before = self.balance.get(vip).unwrap().clone();
-        let spread = Spread::new(Some(&before), &weights(vip, backends), BTreeMap::new());
+        let spread = Spread::new(before.slots(), &weights(vip, backends), BTreeMap::new());
         self.balance.put(vip, Some(spread));
     }
 
     /// Makes the sandbox's own address the only backend of the first service.
     fn lead_here(&mut self) {
         let weights = [(BACKEND, 1)].into();
-        self.balance.put(VIP, Some(Spread::new(None, &weights, BTreeMap::new())));
+        self.balance.put(VIP, Some(Spread::new(&[], &weights, BTreeMap::new())));
         self.time(Comparer::follow);
     }
 }
@@ -145,7 +145,7 @@ fn many(services: u16) -> Balance {
         // Vary the backend count of the first services from 1 to 10, so that every size of backend table occurs, as it
         // does in a cluster with many services.
         let backends = if high == 0 { low.clamp(1, 10) } else { 10 };
-        balance.put(vip, Some(Spread::new(None, &weights(vip, backends), BTreeMap::new())));
+        balance.put(vip, Some(Spread::new(&[], &weights(vip, backends), BTreeMap::new())));
     }
     balance
 }

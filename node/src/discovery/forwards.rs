@@ -69,7 +69,7 @@ impl Forwarder {
                 let Some(endpoint) = endpoint_of(id, &network, listing, &locals) else { continue };
                 let weights = to.into_iter().map(|at| (at, 1)).collect();
                 let spread = Spread::new(
-                    None,
+                    &[],
                     &weights,
                     kept.into_iter().map(|at| (at, Kept::All)).collect(),
                 );

@@ -525,7 +525,7 @@ fn many(services: u16) -> Balance {
         let [high, low] = number.to_be_bytes();
         let backends = if high == 0 { low.clamp(1, 10) } else { 10 };
         let weights = (1..=backends).map(|n| ([10, 128 + n, high, low].into(), 1)).collect();
-        let spread = Spread::new(None, &weights, BTreeMap::new());
+        let spread = Spread::new(&[], &weights, BTreeMap::new());
         balance.put([10, 1, high, low].into(), Some(spread));
     }
     balance
@@ -554,7 +554,7 @@ fn with_five_thousand_services_installed_a_backend_change_takes_one_kernel_updat
     for nth in 1..=10 {
         let before = balance.get(vip).unwrap().clone();
         let left = (nth + 1..=10).map(|n| ([10, 128 + n, 7, 7].into(), 1)).collect();
-        balance.put(vip, Some(Spread::new(Some(&before), &left, BTreeMap::new())));
+        balance.put(vip, Some(Spread::new(before.slots(), &left, BTreeMap::new())));
         let began = Instant::now();
         let report = comparer.follow(kernel, &wanted(&balance).into()).unwrap();
         println!("{nth} backends less: {:?}", began.elapsed());

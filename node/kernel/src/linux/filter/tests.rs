@@ -44,7 +44,7 @@ fn firewall() -> Firewall {
     let mut balance = Balance::default();
     for (vip, to) in [("10.1.0.9", "10.1.0.2"), ("fd01::9", "fd01::2")] {
         let weights = [(to.parse().unwrap(), 1)].into();
-        balance.put(vip.parse().unwrap(), Some(Spread::new(None, &weights, BTreeMap::new())));
+        balance.put(vip.parse().unwrap(), Some(Spread::new(&[], &weights, BTreeMap::new())));
     }
     balance.put("10.1.0.8".parse().unwrap(), Some(Spread::default()));
     let balances = [(NetworkId([1; 16]), balance)].into();
@@ -132,7 +132,7 @@ fn decoding_truncated_messages_never_panics() {
             let read = AttributeReader(&message.body[..length]);
             let _ = (decode::rule(read), decode::set(read));
             let _ = [INET, NETDEV].map(|family| decode::chain(family, read));
-            let _ = decode::elements(read);
+            decode::elements(read).for_each(drop);
         }
     }
 }

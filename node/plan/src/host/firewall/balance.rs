@@ -6,13 +6,17 @@
 //! | `slots-v4` | maps a virtual address and a slot to the backend |
 //! | `unserved-v4` | virtual addresses without a backend |
 //! | `balance-in`, `balance-out` | send new connections to `balance-v4` or `balance-v6`; a host balances only its own connections |
-//! | `balance-v4` | for each N, translates an address with N slots to the backend of a random slot |
+//! | `balance-v4` | for each N, chooses a random slot for an address with N slots |
+//! | `balance-slot-v4` | translates the address to the backend of that slot |
 //! | `refuse-out`, `refuse-through` | reject packets for addresses without a backend |
 //! | `resets` | see `invalid.rs` |
 //!
 //! All protocols and ports are balanced alike, and ports are not translated. There is one rule per distinct
 //! slot count, regardless of the number of addresses. A verdict map from addresses to chains would need only
 //! one rule, but the kernel revalidates such a map in full whenever an element changes.
+//!
+//! The kernel also visits every element of a map whenever a rule that uses the map is added. Only one rule therefore uses
+//! the map of slots, and that rule has its own chain, which stays unchanged when a slot count appears or disappears.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -24,11 +28,11 @@ use alloc::{
 use core::net::IpAddr;
 
 use super::{
-    Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal,
-    Register, Rule, SandboxFirewall, SeenFirewall, Set, Table, Verdict, invalid,
+    Edit, Edits, Elements, Expr, Family, Field, FilterFeature, Hook, Kind, Layer, Refusal, Rule,
+    SandboxFirewall, SeenFirewall, Set, Table, Target, Verdict, invalid,
     render::{
-        DSTNAT, FILTER, FIRST, address, address_field, as_number_field, chain, family, in_set,
-        load, match_protocol, number, register_after, rule, set_name,
+        DSTNAT, FILTER, FIRST, address, address_field, chain, family, in_set, load, match_protocol,
+        number, register_after, rule, set_name,
     },
 };
 use crate::{
@@ -67,6 +71,10 @@ fn chain_name(family: Family) -> String {
     set_name("balance", family)
 }
 
+fn slot_chain_name(family: Family) -> String {
+    set_name("balance-slot", family)
+}
+
 /// Keys and values for one set.
 type ElementList = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -77,8 +85,8 @@ pub(super) fn render(firewall: &SandboxFirewall, is_host: bool, table: &mut Tabl
         for kind in [SetKind::Backends, SetKind::Unserved] {
             table.sets.insert(kind.name(family), kind.empty_set(family));
         }
-        let rules = dnat_rules(&tiers, family);
-        table.add_regular_chain(chain_name(family), rules);
+        table.add_regular_chain(chain_name(family), tier_rules(&tiers, family));
+        table.add_regular_chain(slot_chain_name(family), dnat_rules(&tiers, family));
     }
     for (family, slots) in tiers {
         let kind = SetKind::Services(slots);
@@ -175,17 +183,20 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
     }
     // Drop the edits that have no elements, because the kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
-    let changed_families: BTreeSet<Family> =
-        old.symmetric_difference(&new).map(|(of, _)| *of).collect();
-    edits.extend(
-        changed_families.into_iter().map(|of| Edit::SetRules(chain_name(of), dnat_rules(&new, of))),
-    );
+    for of in Family::BOTH {
+        let chains = [
+            (slot_chain_name(of), dnat_rules(&old, of), dnat_rules(&new, of)),
+            (chain_name(of), tier_rules(&old, of), tier_rules(&new, of)),
+        ];
+        let changed = chains.into_iter().filter(|(_, was, is)| was != is);
+        edits.extend(changed.map(|(chain, _, rules)| Edit::SetRules(chain, rules)));
+    }
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
     Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect())
 }
 
-/// Extracts one (virtual address, backend) pair per slot from the kernel's table.
+/// Extracts one (virtual address, backend) pair per slot from the kernel's table, in the order of the slots.
 pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
     let Some(table) = there.ours.get(&Layer::Packets) else { return Vec::new() };
     let of = |family: Family| {
@@ -193,11 +204,13 @@ pub fn slots(there: &SeenFirewall) -> Vec<(IpAddr, IpAddr)> {
         let names = [SetKind::Backends.name(family), set_name("backends", family)];
         let maps = names.into_iter().filter_map(|name| table.sets.get(&name));
         maps.flat_map(|map| &map.elements).filter_map(move |(key, to)| {
-            // The key is the virtual address followed by the slot number, so decode only its leading bytes.
-            Some((from_octets(key.get(..to.len())?)?, from_octets(to)?))
+            let (vip, slot) = key.split_at_checked(to.len())?;
+            let slot = u32::from_ne_bytes(slot.try_into().ok()?);
+            Some(((from_octets(vip)?, slot), from_octets(to)?))
         })
     };
-    Family::BOTH.into_iter().flat_map(of).collect()
+    let all: BTreeMap<_, _> = Family::BOTH.into_iter().flat_map(of).collect();
+    all.into_iter().map(|((vip, _), to)| (vip, to)).collect()
 }
 
 /// The virtual addresses that the kernel's table currently contains.
@@ -209,7 +222,7 @@ pub fn balanced(there: &SeenFirewall) -> BTreeSet<IpAddr> {
 }
 
 /// Returns the distinct numbers of backend slots that the virtual addresses have, per address family. Each number needs
-/// its own set and DNAT rule.
+/// its own set and rule.
 fn tiers(firewall: &SandboxFirewall) -> BTreeSet<(Family, usize)> {
     firewall.balances.values().flat_map(Balance::tiers).collect()
 }
@@ -233,28 +246,40 @@ fn goto_family_chain(of: Family) -> Rule {
     rule(&[family(of)], Verdict::Goto(chain_name(of)))
 }
 
-fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
+fn tier_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
     let tiers = tiers.iter().filter(|(family, _)| *family == of);
-    tiers.map(|(_, slots)| dnat_rule(of, *slots)).collect()
+    tiers.map(|(_, slots)| tier_rule(of, *slots)).collect()
 }
 
-/// Builds the rule that sends connections for virtual addresses with N backend slots to a random slot: `ip daddr
-/// @services-v4-N meta priority set numgen random mod N dnat ip to ip daddr . meta priority map @slots-v4`.
-fn dnat_rule(of: Family, slots: usize) -> Rule {
-    let at = address_field(of);
-    let slot: Register = register_after(FIRST, at);
+/// Builds the rule that chooses a slot for virtual addresses with N backend slots: `ip daddr @services-v4-N meta priority
+/// set numgen random mod N goto balance-slot-v4`. The kernel resets the priority when the packet enters another namespace.
+fn tier_rule(of: Family, slots: usize) -> Rule {
     let modulus = u32::try_from(slots).unwrap_or(u32::MAX);
     // Match the IP version although the chain only receives packets of that version, because `nft` needs the match to
     // print the following field as an address.
+    let matches = [
+        family(of),
+        in_set(load(address_field(of), FIRST), &SetKind::Services(slots).name(of)),
+        vec![Expr::Random { modulus, into: FIRST }, Expr::Put(Target::Priority, FIRST)],
+    ];
+    rule(&matches, Verdict::Goto(slot_chain_name(of)))
+}
+
+/// Builds the rule that sends a connection to the backend of its slot: `dnat ip to ip daddr . meta priority map
+/// @slots-v4`. A family without backends gets no rule, because the kernel may lack NAT for that family.
+fn dnat_rules(tiers: &BTreeSet<(Family, usize)>, of: Family) -> Vec<Rule> {
+    if tiers.iter().all(|(family, _)| *family != of) {
+        return Vec::new();
+    }
+    let at = address_field(of);
     let mut rule = family(of);
-    rule.extend(in_set(load(at, FIRST), &SetKind::Services(slots).name(of)));
-    rule.extend([load(at, FIRST), Expr::Random { modulus, into: slot }]);
-    rule.extend(as_number_field(slot));
     rule.extend([
+        load(at, FIRST),
+        load(Field::Number, register_after(FIRST, at)),
         Expr::Lookup { set: SetKind::Backends.name(of), key: FIRST, into: Some(FIRST) },
         Expr::Dnat { family: of, address: FIRST, port: None },
     ]);
-    rule
+    vec![rule]
 }
 
 /// Rejects packets for addresses without a backend, as a closed port would.

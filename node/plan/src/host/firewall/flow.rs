@@ -61,7 +61,7 @@ mod tests {
         let [client, front, to] = [1_u8, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 80)));
         let is_kept = |kept: Kept, is_answered: bool| {
             let mut balance = Balance::default();
-            let spread = Spread::new(None, &BTreeMap::new(), [(to.ip(), kept)].into());
+            let spread = Spread::new(&[], &BTreeMap::new(), [(to.ip(), kept)].into());
             balance.put(front.ip(), Some(spread));
             let (protocol, from) = (Protocol::Tcp.number(), client.ip());
             let flow = Flow { protocol, from, front, to, back: from, is_answered };

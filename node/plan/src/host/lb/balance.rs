@@ -28,11 +28,10 @@ impl Spread {
     /// many of its slots from `before` as its weight allows. `keeps` says which existing flows of each backend stay in
     /// conntrack.
     pub fn new(
-        before: Option<&Self>,
+        before: &[IpAddr],
         weights: &BTreeMap<IpAddr, u16>,
         keeps: BTreeMap<IpAddr, Kept>,
     ) -> Self {
-        let before = before.map(|before| before.slots.as_slice()).unwrap_or_default();
         let weights = weights.iter().map(|(at, weight)| (*at, usize::from(*weight))).collect();
         Self { slots: slots::assign(before, slots::counts(&weights)), keeps }
     }

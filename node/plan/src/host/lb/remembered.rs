@@ -3,7 +3,10 @@
 //!
 //! Recovered state must never override a local backend, or a backend that has a row.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    vec::Vec,
+};
 use core::net::IpAddr;
 
 use super::Kept;
@@ -14,33 +17,43 @@ use crate::records::Backend;
 pub struct Remembered {
     /// The slot count of each backend, by virtual address. It is 0 if the backend only has open connections.
     slots: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>,
+    /// The backend of each slot, by virtual address.
+    order: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The remote backends whose rows have not arrived. The current state of all other backends is known.
     awaited: BTreeSet<IpAddr>,
 }
 
 impl Remembered {
-    /// Takes one (virtual address, backend) pair per slot, and the pairs that have TCP connections. A backend that is
-    /// draining, unhealthy or on a failed node has connections but no slot. `own` holds the addresses of local endpoints
-    /// before the restart, including those that have since terminated.
+    /// Takes one (virtual address, backend) pair per slot, in the order of the slots, and the pairs that have TCP
+    /// connections. A backend that is draining, unhealthy or on a failed node has connections but no slot. `own` holds the
+    /// addresses of local endpoints before the restart, including those that have since terminated.
     pub fn new(
         slots: impl IntoIterator<Item = (IpAddr, IpAddr)>,
         connected: impl IntoIterator<Item = (IpAddr, IpAddr)>,
         own: &BTreeSet<IpAddr>,
     ) -> Self {
         let mut all: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>> = BTreeMap::new();
+        let mut order: BTreeMap<IpAddr, Vec<IpAddr>> = BTreeMap::new();
         for (vip, to) in slots {
+            order.entry(vip).or_default().push(to);
             *all.entry(vip).or_default().entry(to).or_default() += 1;
         }
         for (vip, to) in connected {
             all.entry(vip).or_default().entry(to).or_default();
         }
         let remote = all.values().flat_map(BTreeMap::keys).filter(|to| !own.contains(to));
-        Self { awaited: remote.copied().collect(), slots: all }
+        Self { awaited: remote.copied().collect(), slots: all, order }
     }
 
     /// Whether nothing was recovered. Discarded backends count, because their services may not be rebalanced yet.
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
+    }
+
+    /// The slots of a virtual address at startup. Backends must keep these slots, or a restart would rewrite every slot in
+    /// every container.
+    pub(super) fn slots_of(&self, vip: IpAddr) -> &[IpAddr] {
+        self.order.get(&vip).map_or(&[], Vec::as_slice)
     }
 
     /// Discards a backend whose row has arrived, so that the removal of that row ends its connections.

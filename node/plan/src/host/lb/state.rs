@@ -359,6 +359,7 @@ impl Network {
             }
         }
         self.remembered.add_backends((vip, choice.is_local_only()), &mut weights, &mut keeps);
-        Spread::new(self.balance.get(vip), &weights, keeps)
+        let before = self.balance.get(vip).map_or(self.remembered.slots_of(vip), Spread::slots);
+        Spread::new(before, &weights, keeps)
     }
 }

@@ -17,7 +17,7 @@ use proptest::prelude::*;
 
 use super::{Balance, Balances, Idle, Kept, MAX_EXACT, Remembered, Spread, slots};
 use crate::{
-    host::firewall::{Edits, Firewall, SandboxFirewall, SeenFirewall},
+    host::firewall::{self, Edit, Edits, Expr, Firewall, SandboxFirewall, SeenFirewall},
     records::{
         Backend, BackendState, EndpointId, EndpointRecord, Health, Mac, NetworkId, ServiceId,
         ServiceMode, ServiceRecord,
@@ -269,6 +269,53 @@ proptest! {
     }
 }
 
+fn firewall_of(all: &Balances) -> Firewall {
+    let balances = [(NETWORK, all.of(NETWORK))].into();
+    Firewall::Sandbox(SandboxFirewall { balances, ..SandboxFirewall::default() })
+}
+
+/// Adds remote backends with the weights 1 and 2, in the given order.
+fn add_backends(all: &mut Balances, numbers: impl Iterator<Item = u8>) {
+    for number in numbers {
+        let record = Arc::new(endpoint(number, Some(backend(1, 1 + u16::from(number % 2))), 0));
+        let row = Some((&record, OwnerState::Alive));
+        all.put_endpoint(NETWORK, NodeId([2; 16]), EndpointId([number; 16]), row);
+    }
+}
+
+#[test]
+fn a_restart_rewrites_no_slot_although_the_rows_arrive_in_another_order() {
+    let (mut before, none) = (balances(&[], false), BTreeMap::new());
+    add_backends(&mut before, (1..=20).rev());
+    let empty = SeenFirewall::default();
+    let kernel = empty.edited(0, &firewall::edits(&firewall_of(&before), &empty, &none)).unwrap();
+
+    let mut after = Balances::new(HERE);
+    after.remember(NETWORK, Remembered::new(firewall::slots(&kernel), [], &BTreeSet::new()));
+    after.put_services(&Services::new([service(1, false)]));
+    add_backends(&mut after, 1..=20);
+    after.forget();
+    assert_eq!(firewall::edits(&firewall_of(&after), &kernel, &none), Edits::new());
+}
+
+#[test]
+fn a_new_number_of_backends_adds_no_rule_that_uses_the_map_of_slots() {
+    let mut all = balances(&[], false);
+    add_backends(&mut all, 1..=2);
+    let before = firewall_of(&all);
+    add_backends(&mut all, 3..=3);
+    let edits = firewall_of(&all).edits_since(&before, 0).unwrap();
+    let rules = edits.values().flatten().flat_map(|edit| match edit {
+        Edit::SetRules(_, rules) => rules.concat(),
+        _ => Vec::new(),
+    });
+    let uses_map = rules.filter_map(|it| match it {
+        Expr::Lookup { into, .. } => Some(into.is_some()),
+        _ => None,
+    });
+    assert_eq!(uses_map.collect::<Vec<_>>(), [false, false], "one rule for each family");
+}
+
 #[test]
 fn a_recovered_backend_whose_address_was_reused_leaves_the_service() {
     let (mut all, vip) = (balances(&[], false), service(1, false).1.vips[0]);
@@ -309,7 +356,7 @@ fn remote_backends_keep_their_traffic_share_after_a_restart_unless_prefer_local_
 fn conntrack_is_flushed_when_a_backend_is_removed_or_must_lose_its_udp_flows() {
     let (a, b) = (at(1), at(2));
     let spread = |keeps: &[(IpAddr, Kept)]| {
-        Spread::new(None, &BTreeMap::new(), keeps.iter().copied().collect())
+        Spread::new(&[], &BTreeMap::new(), keeps.iter().copied().collect())
     };
     let mut before = Balance::default();
     before.put(at(9), Some(spread(&[(a, Kept::All), (b, Kept::Connections)])));
@@ -338,13 +385,13 @@ fn conntrack_is_flushed_when_a_backend_is_removed_or_must_lose_its_udp_flows() {
 #[test]
 fn adding_or_removing_a_backend_reassigns_few_load_balancer_slots() {
     let weights = |many: usize| (0..many).map(|n| (at(n), 1)).collect::<BTreeMap<_, _>>();
-    let ten = Spread::new(None, &weights(10), BTreeMap::new());
+    let ten = Spread::new(&[], &weights(10), BTreeMap::new());
     let mut less = weights(10);
     less.remove(&at(4));
-    let nine = Spread::new(Some(&ten), &less, BTreeMap::new());
+    let nine = Spread::new(ten.slots(), &less, BTreeMap::new());
     let moved = nine.slots().iter().zip(ten.slots()).filter(|(now, was)| now != was).count();
     assert_eq!((nine.slots().len(), moved), (9, 1));
-    let again = Spread::new(Some(&nine), &weights(10), BTreeMap::new());
+    let again = Spread::new(nine.slots(), &weights(10), BTreeMap::new());
     assert_eq!(again.slots().iter().zip(nine.slots()).filter(|(now, was)| now != was).count(), 0);
 }
 
@@ -398,14 +445,10 @@ proptest! {
         let mut all = Balances::new(HERE);
         all.put_services(&Services::new([service(1, false)]));
         let mut seen = SeenFirewall::default();
-        let firewall = |all: &Balances| Firewall::Sandbox(SandboxFirewall {
-            balances: [(NETWORK, all.of(NETWORK))].into(),
-            ..SandboxFirewall::default()
-        });
-        let first = crate::host::firewall::edits(&firewall(&all), &seen, &BTreeMap::new());
+        let first = firewall::edits(&firewall_of(&all), &seen, &BTreeMap::new());
         seen = seen.edited(0, &first).unwrap();
         for (number, node, how) in steps {
-            let before = firewall(&all);
+            let before = firewall_of(&all);
             if how == 8 {
                 if !services.remove(&number) {
                     services.insert(number);
@@ -429,12 +472,12 @@ proptest! {
                     None => drop(rows.remove(&(number, node))),
                 }
             }
-            let after = firewall(&all);
+            let after = firewall_of(&all);
             let edits = after.edits_since(&before, seen.generation).unwrap();
             seen = seen.edited(seen.generation, &edits).unwrap();
             let none = BTreeMap::new();
             prop_assert_eq!(&seen.ours, &after.tables(&none));
-            prop_assert_eq!(crate::host::firewall::edits(&after, &seen, &none), Edits::new());
+            prop_assert_eq!(firewall::edits(&after, &seen, &none), Edits::new());
         }
         // Rebuild from scratch, in reverse order.
         let mut rebuilt = Balances::new(HERE);

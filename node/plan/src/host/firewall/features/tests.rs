@@ -48,7 +48,7 @@ fn firewall(version: u8) -> HostFirewall {
     };
     let containers = [(String::new(), container)].into();
     let mut balance = Balance::default();
-    balance.put(address, Some(Spread::new(None, &[(address, 1)].into(), BTreeMap::new())));
+    balance.put(address, Some(Spread::new(&[], &[(address, 1)].into(), BTreeMap::new())));
     let limit = Some(8 * u64::from(version));
     let backs = Backs { v4: vec!["10.0.0.9:80".parse().unwrap()], ..Backs::default() };
     let sandbox = SandboxFirewall {
