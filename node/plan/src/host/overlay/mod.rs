@@ -205,15 +205,14 @@ impl Network<'_> {
         others.filter_map(|row| Some((row, self.tunnels.to(row.owner, &row.record.tunnels)?)))
     }
 
-    /// The parameters for testing the path to each live host, given the network's MTU.
+    /// The parameters for testing the path to each other host, given the network's MTU.
     pub fn path_params(&self, mtu: u32) -> impl Iterator<Item = (Path, PathParams)> {
         let (network, encrypted) = (self.id, self.record.options.encrypted);
         let plain = vxlan_overhead(self.tunnels.local);
         let overhead = if encrypted { plain + ipsec::OVERHEAD } else { plain };
         let size = |bytes: u32| u16::try_from(bytes).unwrap_or(u16::MAX);
         let (mtu, overhead) = (size(mtu), size(overhead));
-        let live = self.other_hosts().filter(|(row, _)| row.live);
-        live.map(move |(row, tunnel)| {
+        self.other_hosts().map(move |(row, tunnel)| {
             let path = Path { node: row.owner, encrypted };
             (path, PathParams { network, tunnel, mtu, overhead })
         })

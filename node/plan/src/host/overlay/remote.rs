@@ -43,8 +43,14 @@ impl RemoteEndpoints {
         tunnel: IpAddr,
     ) -> Option<()> {
         let Settled { addresses, macs, ids, contested, .. } = &mut self.settled;
-        let is_router = self.routers.is_some() && rows.iter().flatten().any(|it| it.netns == HOST);
-        if is_router || contested.contains(&holder) {
+        if contested.contains(&holder) {
+            return None;
+        }
+        // Only the state of the host has changed, which matters only to a row with a conflict.
+        if matches!(rows, [Some(old), Some(new)] if old == new) {
+            return Some(());
+        }
+        if self.routers.is_some() && rows.iter().flatten().any(|it| it.netns == HOST) {
             return None;
         }
         if let [Some(old), _] = rows {

@@ -284,11 +284,13 @@ impl Planner {
                 let new = row.as_ref().map(|row| &*row.record);
                 self.update_remote(*network, *holder, new).is_none().then_some(*network)
             }
-            // A network's plan doesn't depend on whether a live host is suspected or restarting.
+            // A network's plan doesn't depend on the state of a host.
             RowChange::Peer(network, node, row) => {
                 let old = self.tables.of(*network).and_then(|rows| rows.peer(*node));
-                let new = row.as_ref().map(|row| (&*row.record, row.state != OwnerState::Failed));
-                (old.map(|row| (row.record, row.live)) != new).then_some(*network)
+                let is_live = row.as_ref().is_some_and(|row| row.state != OwnerState::Failed);
+                self.outdated.paths |= old.as_ref().is_some_and(|row| row.live) != is_live;
+                let new = row.as_ref().map(|row| &*row.record);
+                (old.map(|row| row.record) != new).then_some(*network)
             }
             _ => None,
         };

@@ -2,7 +2,8 @@
 //! remote endpoints.
 //!
 //! Planning reads all rows of the network, so the result is cached. An overlay's plan is updated in
-//! place for a remote endpoint without conflicts, and a local endpoint without conflicts doesn't affect it.
+//! place for a remote endpoint without conflicts. A local endpoint without conflicts doesn't affect it, and neither does
+//! the failure of a host whose endpoints have no conflicts.
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
@@ -51,8 +52,10 @@ pub(super) struct NetworkPlan {
     fault: Option<State>,
     rivals: BTreeMap<EndpointId, Vec<Rival>>,
     moved: BTreeMap<EndpointId, NodeId>,
+    /// The paths to all other hosts, including failed hosts.
     path_params: Vec<(Path, PathParams)>,
-    sealed: Option<ipsec::Peers>,
+    /// Whether the network has a tunnel that needs IPsec.
+    is_sealed: bool,
 }
 
 impl NetworkPlan {
@@ -68,7 +71,7 @@ impl Planner {
     pub(super) fn update_networks(&mut self, plan: &mut Plan) {
         let mut used = BTreeSet::new();
         used.extend(self.locals.values().flat_map(Local::networks));
-        let mut paths_changed = !self.networks.keys().eq(&used);
+        let mut paths_changed = self.outdated.paths || !self.networks.keys().eq(&used);
         self.networks.retain(|network, _| used.contains(network));
         for network in used {
             let is_outdated = self.outdated.all || self.outdated.networks.contains(&network);
@@ -89,7 +92,11 @@ impl Planner {
         if paths_changed {
             // The tunnel to a host is tested only on the first network that is shared with it, so insert that one last.
             let paths = self.networks.values().rev().flat_map(|network| &network.path_params);
-            plan.path_params = Arc::new(paths.copied().collect());
+            let live = paths.filter(|(path, params)| {
+                let peer = self.tables.of(params.network).and_then(|rows| rows.peer(path.node));
+                peer.is_some_and(|row| row.live)
+            });
+            plan.path_params = Arc::new(live.copied().collect());
         } else {
             plan.path_params = Arc::clone(&self.plan.path_params);
         }
@@ -148,7 +155,10 @@ impl Planner {
             }
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
-            plan.sealed.extend(network.sealed.clone().map(|peers| (*id, peers)));
+            if network.is_sealed {
+                let peers = self.tables.of(*id).map(Rows::peers).unwrap_or_default();
+                plan.sealed.insert(*id, ipsec::peers(self.host.node, &self.host.tunnels, peers));
+            }
         }
     }
 
@@ -256,9 +266,7 @@ impl Planner {
             return remove_tunnel(id, &mut plan.desired);
         }
         plan.path_params = network.path_params(outcome.mtu).collect();
-        if record.options.encrypted {
-            plan.sealed = Some(ipsec::peers(self.host.node, &self.host.tunnels, network.peers));
-        }
+        plan.is_sealed = record.options.encrypted;
     }
 
     /// The inputs for a network whose gateway is the host, or `None` for other networks.

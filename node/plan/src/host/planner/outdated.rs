@@ -16,6 +16,8 @@ pub(super) struct Outdated {
     /// Whether every network and container needs replanning.
     pub(super) all: bool,
     pub(super) networks: BTreeSet<NetworkId>,
+    /// Whether a host has failed or returned, which changes the paths to test.
+    pub(super) paths: bool,
     /// Sandbox paths. A container without endpoints is removed from the plan.
     pub(super) containers: BTreeSet<String>,
     /// The addresses whose identity in network policies may have changed.

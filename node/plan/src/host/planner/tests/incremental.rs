@@ -7,6 +7,7 @@ use crate::{
 };
 
 const LAN: NetworkId = NetworkId([5; 16]);
+const STATES: [OwnerState; 3] = [OwnerState::Alive, OwnerState::Suspect, OwnerState::Failed];
 
 /// A random input to the planner. IDs, names, addresses and sandboxes come from small sets, so that they often collide.
 #[derive(Clone, Debug)]
@@ -17,6 +18,7 @@ enum Input {
     Catalog { web_vni: Option<u32>, has_gateway: bool },
     Labels { n: u8, is_local: bool, labels: PolicyLabels },
     Rule { subject: u8, exists: bool },
+    HostState { node: u8, state: OwnerState },
     Services(bool),
     Mtu(u32),
     FiltersBridges(bool),
@@ -40,6 +42,7 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
         5 => (1..7_u8, bool(), labels).prop_map(|(n, is_local, labels)| Input::Labels { n, is_local, labels }),
         2 => (1..7_u8, bool()).prop_map(|(subject, exists)| Input::Rule { subject, exists }),
         3 => step().prop_map(Input::Other),
+        3 => (2..5_u8, proptest::sample::select(&STATES[..])).prop_map(|(node, state)| Input::HostState { node, state }),
         3 => (network(), 1..9_u8, claims(), 0..2_u32, bool()).prop_map(
             |(network, n, claims, moves, is_there)| Input::Row { network, n, claims, moves, is_there }
         ),
@@ -97,6 +100,18 @@ fn add_peers(planner: &mut Planner) {
     }
 }
 
+/// Changes the state of all rows of a host, as its failure or return does.
+fn set_state(planner: &mut Planner, node: NodeId, state: OwnerState) {
+    for mut change in planner.tables().changes_since(&Tables::default()) {
+        match &mut change {
+            RowChange::Endpoint(_, (of, _), Some(row)) if *of == node => row.state = state,
+            RowChange::Peer(_, of, Some(row)) if *of == node => row.state = state,
+            _ => continue,
+        }
+        planner.handle_change(change);
+    }
+}
+
 impl Input {
     fn happen(self, planner: &mut Planner) {
         match self {
@@ -145,6 +160,7 @@ impl Input {
                 );
                 planner.handle_catalog(Arc::new(catalog));
             }
+            Self::HostState { node, state } => set_state(planner, NodeId([node; 16]), state),
             Self::Services(any) => {
                 planner.handle_services(if any { services() } else { Arc::default() });
             }
@@ -252,11 +268,32 @@ fn a_remote_endpoint_changes_only_its_own_entries() {
 }
 
 #[test]
+fn the_failure_and_return_of_a_host_leave_the_entries_of_its_networks_untouched() {
+    let mut planner = planner();
+    add_peers(&mut planner);
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1)), (id(3), local(SEALED, 3))].into()));
+    for (n, node) in (10..100).zip((2..5).cycle()) {
+        Step::Endpoint { network: WEB, node, n, row: Some((n, 0, OwnerState::Alive)) }
+            .happen(&mut planner);
+    }
+    let neighbours = |plan: &Plan| {
+        plan.desired.links[&Netns::Network(WEB)][&links::VXLAN.parse().unwrap()].neighbours.clone()
+    };
+    let (before, node) = (neighbours(planner.plan(&Busy::new())), NodeId([2; 16]));
+    for state in [OwnerState::Suspect, OwnerState::Failed, OwnerState::Alive] {
+        set_state(&mut planner, node, state);
+        let (plan, is_live) = (planner.plan(&Busy::new()), state != OwnerState::Failed);
+        assert_eq!(neighbours(plan).changes_since(&before).len(), 0, "{state:?}");
+        assert_eq!(plan.path_params.keys().any(|path| path.node == node), is_live);
+        assert_eq!(plan.sealed[&SEALED][&([192, 0, 2, 2].into(), node)], is_live);
+    }
+}
+
+#[test]
 fn paths_are_planned_again_when_a_host_fails_but_not_when_it_is_suspected() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
-    let states = [OwnerState::Alive, OwnerState::Suspect, OwnerState::Failed];
-    let [alive, suspected, failed] = states.map(|state| {
+    let [alive, suspected, failed] = STATES.map(|state| {
         let record = Arc::new(PeerRecord { tunnels: vec![[192, 0, 2, 2].into()], mtu: 1400 });
         planner.handle_change(RowChange::Peer(
             WEB,
