@@ -67,7 +67,9 @@ impl Reconciler {
         let kernel = kernel.with_progress(Arc::clone(&heartbeat.progress));
         let mut stored = Some(stored);
         let report = move |comparison: Comparison| {
-            if let (Some(stored), Ok(first)) = (stored.take(), &comparison.report) {
+            if let Ok(first) = &comparison.report
+                && let Some(stored) = stored.take()
+            {
                 report_unknown_endpoints(first, &stored);
             }
             // If the queue is full, the next report supersedes this one.
