@@ -1,5 +1,6 @@
 //! Working with other hosts: requests, locks, and differences between releases. Nothing here manages networks.
 
+pub(crate) mod bursts;
 pub(crate) mod clock;
 pub(crate) mod compat;
 pub(crate) mod contacts;

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
-use netdb::{EventsError, Member, NetDb, NodeEvent, NodeId};
+use netdb::{Member, NetDb, NodeId};
 use netnode_api::doctor::Cause;
 use netnode_kernel::HostChanges;
 use netnode_runtime::tasks::spawn_blocking;
@@ -17,6 +17,7 @@ use tokio::{
 
 use super::rows::RowPublisher;
 use crate::{
+    cluster::bursts::MemberChanges,
     dataplane::planning::{Command, PlanningClient, Survey},
     runtime::fallbacks::Fallback,
 };
@@ -37,7 +38,7 @@ pub(super) async fn watch_host(
     interval: Duration,
     mut before: Option<Survey>,
 ) {
-    let Ok(mut events) = db.events().await else { return };
+    let Ok(mut members) = MemberChanges::follow(&db).await else { return };
     let changes = HostChanges::new();
     if let Err(error) = &changes {
         tracing::warn!(
@@ -47,15 +48,9 @@ pub(super) async fn watch_host(
     let mut last_survey = Instant::now();
     loop {
         tokio::select! {
-            event = events.next() => match event {
-                Err(EventsError::Stopped(_)) => return,
-                Ok(NodeEvent::Member { .. }) | Err(EventsError::Missed(_)) => {
-                    sleep(DEBOUNCE).await;
-                    // Discard the queued events, because this survey covers them too.
-                    let Ok(later) = db.events().await else { return };
-                    events = later;
-                }
-                Ok(_) => continue,
+            changed = members.next() => match changed {
+                Ok(()) => sleep(DEBOUNCE).await,
+                Err(_) => return,
             },
             () = HostChanges::next_if_available(changes.as_ref().ok()) => {
                 sleep(DEBOUNCE).await;

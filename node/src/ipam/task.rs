@@ -29,7 +29,10 @@ use tokio::{
 };
 
 use super::{AllocateError, StartError, effects::Effects, lost::LostNodes};
-use crate::runtime::{fallbacks::Fallback, watchdog::Heartbeat};
+use crate::{
+    cluster::bursts::Burst,
+    runtime::{fallbacks::Fallback, watchdog::Heartbeat},
+};
 
 const WATCH: Fallback = Fallback::note(
     Cause::Network,
@@ -75,6 +78,7 @@ pub(super) struct Task {
     /// Watches the announcements of nodes that are about to leave the cluster.
     departing: Watch,
     events: Events,
+    burst: Burst,
     requests: Requests,
     effects: Effects,
     started: Instant,
@@ -122,6 +126,7 @@ impl Task {
             last_refresh: Instant::now(),
             departing,
             events,
+            burst: Burst::default(),
             requests,
             effects,
             started: Instant::now(),
@@ -165,6 +170,7 @@ impl Task {
             }
             () = sleep_until(self.last_refresh + ROSTER_PERIOD) => self.refresh_membership().await?,
             event = self.events.next() => self.handle_node_event(event).await?,
+            () = self.burst.due() => self.refresh_membership().await?,
             changed = self.lost.changed() => {
                 changed.map_err(|_| Stopped)?;
                 self.refresh_membership().await?;
@@ -191,8 +197,13 @@ impl Task {
     ) -> Result<(), Stopped> {
         match event {
             Ok(NodeEvent::Synced(network)) if network.as_str() != CLUSTER_NETWORK => Ok(()),
-            Ok(NodeEvent::Member { .. } | NodeEvent::Synced(_) | NodeEvent::Reborn(_))
-            | Err(EventsError::Missed(_)) => self.refresh_membership().await,
+            Ok(NodeEvent::Member { node, .. }) => {
+                self.burst.add(node);
+                Ok(())
+            }
+            Ok(NodeEvent::Synced(_) | NodeEvent::Reborn(_)) | Err(EventsError::Missed(_)) => {
+                self.refresh_membership().await
+            }
             Ok(_) => Ok(()),
             Err(EventsError::Stopped(stopped)) => Err(stopped),
         }
@@ -201,6 +212,7 @@ impl Task {
     /// Passes the current membership to the allocator. This state is at least as recent as the event that
     /// triggered the call.
     async fn refresh_membership(&mut self) -> Result<(), Stopped> {
+        self.burst.mark_handled();
         let members = self.db.members().await?;
         let roster = Arc::new(self.db.roster().await?);
         let cluster = self.network.info().await?;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use netdb::{Lifetime, MemberState, NetDb, NodeEvent, Stopped, Watch};
+use netdb::{Lifetime, MemberState, NetDb, Stopped, Watch};
 use netnode_api::compose::{HostRow, Instance, Participation, Pin, PinUse};
 use netnode_plan::tables::{
     Tables,
@@ -16,7 +16,7 @@ use tokio::{
 
 use super::tables::next_event;
 use crate::{
-    cluster::{StartError, projects, tables::cluster_filter},
+    cluster::{StartError, bursts::MemberChanges, projects, tables::cluster_filter},
     runtime::tasks,
 };
 
@@ -55,19 +55,16 @@ pub(super) async fn start(
 impl Follower {
     /// Runs until the node stops.
     async fn run(&mut self) -> Result<(), Stopped> {
-        let mut events = self.db.events().await?;
+        let mut members = MemberChanges::follow(&self.db).await?;
         loop {
             while next_event(&mut self.watches).now_or_never().flatten().is_some() {}
             let has_pins = self.update().await?;
             let away = self.published.borrow().clone();
             let is_starting = away.values().any(|it| *it == Presence::Returning);
             let interval = if is_starting { START_POLL_INTERVAL } else { EXPIRY_POLL_INTERVAL };
-            let member_change = async {
-                while events.next().await.is_ok_and(|it| !matches!(it, NodeEvent::Member { .. })) {}
-            };
             tokio::select! {
                 event = next_event(&mut self.watches) => drop(event.ok_or(Stopped)?),
-                () = member_change, if has_pins => {}
+                changed = members.next(), if has_pins => changed?,
                 () = sleep(interval), if !away.is_empty() => {}
             }
         }

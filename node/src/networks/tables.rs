@@ -1,12 +1,13 @@
 //! The single task that reads the network, service and endpoint tables. It decodes each row once, reports the
 //! addresses, subnets and VNIs in use to the allocator, and publishes snapshots for all other tasks.
 //!
-//! Snapshots lag slightly behind the rows. [`Tables::latest`] waits for them to catch up.
+//! Snapshots lag slightly behind the rows, and a little more while [many hosts fail or return](crate::cluster::bursts).
+//! [`Tables::latest`] waits for them to catch up.
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use futures_util::{FutureExt, future::select_all};
-use netdb::{Event, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch};
+use netdb::{Event, EventKind, Filter, Lifetime, Name, NetDb, NodeId, OwnerState, Stopped, Watch};
 use netnode_plan::{
     numbers::spaces,
     records::{
@@ -30,7 +31,7 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{StartError, tables::cluster_filter},
+    cluster::{StartError, bursts::Burst, tables::cluster_filter},
     ipam::{Ipam, Role, SpaceName},
     runtime::{fallbacks::INVALID_ROW, tasks, watchdog::Heartbeat},
 };
@@ -111,6 +112,7 @@ impl Tables {
             replicated,
             answering,
             has_doubtful_row: false,
+            burst: Burst::default(),
         };
         reader.catch_up().await?;
         reader.publish().await?;
@@ -169,6 +171,7 @@ struct Reader {
     answering: watch::Receiver<Answering>,
     /// Whether a row of a node that is not alive has changed since the last snapshot.
     has_doubtful_row: bool,
+    burst: Burst,
 }
 
 impl Reader {
@@ -184,13 +187,17 @@ impl Reader {
             tokio::select! {
                 never = heartbeat.respond() => match never {},
                 event = next_event(&mut self.watches) => {
-                    self.handle_event(&event.ok_or(Stopped)?);
+                    let mut has_write = self.handle_event(&event.ok_or(Stopped)?);
                     // Handle all events that are already queued, so that one snapshot covers them. tokio's cooperative
                     // scheduling limits the length of this loop.
                     while let Some(event) = next_event(&mut self.watches).now_or_never().flatten() {
-                        self.handle_event(&event);
+                        has_write |= self.handle_event(&event);
+                    }
+                    if !has_write {
+                        continue;
                     }
                 }
+                () = self.burst.due() => {}
                 Ok(()) = self.answering.changed() => {}
                 Ok(()) = pools.changed() => self.cache.handle_pools(*pools.borrow_and_update()),
                 count = queue.recv_many(&mut requests, MAX_REQUESTS) => {
@@ -218,23 +225,31 @@ impl Reader {
         Ok(())
     }
 
-    /// Applies a row change. An undecodable row is logged and treated as deleted.
-    fn handle_event(&mut self, event: &Event) {
+    /// Applies a row change, and returns whether more than the state of the row's owner has changed. An undecodable row is
+    /// logged and treated as deleted.
+    fn handle_event(&mut self, event: &Event) -> bool {
         let Some((entry, (change, error))) = event.kind.entry().zip(RowChange::of_event(event))
         else {
-            return;
+            return false;
         };
         if let Some(error) = error {
             INVALID_ROW.fail(format!("{error} (scope {})", event.network));
         }
         self.has_doubtful_row |= event.owner_state != OwnerState::Alive;
         self.cache.handle_row(change, entry.dot.writer.node);
+        let is_write =
+            !matches!(&event.kind, EventKind::Updated { old, new } if old.dot == new.dot);
+        if !is_write {
+            self.burst.add(entry.row.owner);
+        }
+        is_write
     }
 
     /// Reports changes to the allocator, and then publishes the snapshots. The order matters: callers release their
     /// reservation of an address as soon as a snapshot shows its row, so the allocator must already know that the
     /// address is in use.
     async fn publish(&mut self) -> Result<(), Stopped> {
+        self.burst.mark_handled();
         for output in self.cache.take_outputs() {
             match output {
                 Output::Open(id, listed) => self.open(id, &listed).await?,

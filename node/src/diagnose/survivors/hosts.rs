@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use netdb::{MemberInfo, MemberState, Name, NodeEvent, NodeId, Stopped, may_name};
+use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped, may_name};
 use netnode_plan::records::Protocol;
 use tokio::time::{Instant, timeout_at};
 
 use super::{MAX_CONCURRENT_PROBES, Silence};
 use crate::{
     cluster::{
+        bursts::MemberChanges,
         rpc,
         shutdowns::{self, Shutdown},
     },
@@ -69,7 +70,7 @@ pub(crate) async fn absences(
 /// Probes the absent hosts until the node stops.
 pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
     let (db, published) = (&context.db, &context.networks.tables().running_since);
-    let (mut events, mut silence) = (db.events().await?, None);
+    let (mut changes, mut silence) = (MemberChanges::follow(db).await?, None);
     loop {
         let (members, roster) = (db.members().await?, db.roster().await?);
         let (own, now) = (db.info().await?.node.member.addr.ip(), Instant::now());
@@ -91,10 +92,7 @@ pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
         });
         // Probe less and less often while the members stay the same and no absent host answers.
         let next = Silence::after_round(silence.as_ref(), now);
-        let member_change = async {
-            while events.next().await.is_ok_and(|it| !matches!(it, NodeEvent::Member { .. })) {}
-        };
-        let is_unchanged = timeout_at(next.next_probe, member_change).await.is_err();
+        let is_unchanged = timeout_at(next.next_probe, changes.next()).await.is_err();
         silence = (is_unchanged && results.iter().all(|(_, runs)| !runs)).then_some(next);
     }
 }
