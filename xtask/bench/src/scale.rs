@@ -41,6 +41,7 @@ const ROUTER: &str = "192.0.2.254";
 const JOIN: &str = "join";
 const JOIN_MEMORY: &str = "join, memory";
 const CHANGE_CPU: &str = "remote start or stop, CPU";
+const TENTH_LOST: &str = "a tenth of the hosts lost";
 /// The number of endpoints that the targets are for.
 const TARGET_SIZE: u32 = 10_000;
 
@@ -117,6 +118,7 @@ fn report(figures: &BTreeMap<u32, Vec<Figure>>) -> Vec<Line> {
     for (label, what, size, target) in [
         ("remote start or stop, 10000 over 100", CHANGE_CPU, 100, 1.5),
         ("join, 10000 over 1000", JOIN, 1_000, 12.0),
+        ("a tenth of the hosts lost, 10000 over 1000", TENTH_LOST, 1_000, 1.3),
     ] {
         if let Some((large, small)) =
             medians.get(&(TARGET_SIZE, what)).zip(medians.get(&(size, what)))

@@ -28,7 +28,7 @@ use xtask::{
 };
 
 use super::{
-    CHANGE_CPU, JOIN, JOIN_MEMORY,
+    CHANGE_CPU, JOIN, JOIN_MEMORY, TENTH_LOST,
     hosts::{Generator, address, now},
     model::{ENDPOINTS_PER_HOST, Model, NETWORK, SUBNET},
 };
@@ -38,6 +38,10 @@ const BURST: usize = 1_000;
 const RESTARTED_ENDPOINTS: u32 = 15;
 /// The interval at which the daemon's CPU time is read.
 const WINDOW: Duration = Duration::from_millis(100);
+/// After a fault, the daemon's work comes in bursts, so it counts as idle only after this longer window.
+const LONG_WINDOW: Duration = Duration::from_secs(2);
+/// A daemon finishes its start 20 seconds after it has reached a peer, by removing kernel entries that have no row.
+const STARTUP_TIME: Duration = Duration::from_secs(25);
 const IDLE_TIME: Duration = Duration::from_secs(5);
 /// The daemon tests its path to each new host, one after the other at this interval.
 const PATH_TEST_SPACING: Duration = Duration::from_millis(50);
@@ -95,7 +99,7 @@ impl Run {
             Ok(self.node()?.client().service(&last).await?)
         })
         .await?;
-        self.wait_quiet().await?;
+        self.wait_quiet(WINDOW).await?;
         self.join(namespaces).await?;
         sleep(PATH_TEST_SPACING * hosts + Duration::from_secs(2)).await;
         self.idle().await?;
@@ -109,7 +113,7 @@ impl Run {
         self.restart().await?;
         self.lose("one host lost", 0..1).await?;
         let first_survivor = 1 + hosts.div_ceil(10);
-        self.lose("a tenth of the hosts lost", 1..first_survivor).await?;
+        self.lose(TENTH_LOST, 1..first_survivor).await?;
         self.burst(first_survivor).await
     }
 
@@ -152,7 +156,7 @@ impl Run {
                 let push = self.change(endpoint, operation).await?;
                 let before = self.precise_cpu()?;
                 self.send(endpoint, push).await;
-                self.wait_quiet().await?;
+                self.wait_quiet(WINDOW).await?;
                 let used = self.precise_cpu()?.saturating_sub(before);
                 samples.push(micros(used));
                 until("DNS has the change", async || self.model.check_name(&mut asker, endpoint))
@@ -175,11 +179,14 @@ impl Run {
         let began = Instant::now();
         node.start().await?;
         let one_per_host: Vec<_> = (0..self.model.hosts).collect();
-        self.finish("restart", (began, Duration::ZERO), &one_per_host).await
+        self.wait_names(&one_per_host).await?;
+        let took = began.elapsed();
+        sleep(STARTUP_TIME).await;
+        self.finish("restart", took, Duration::ZERO).await
     }
 
     async fn lose(&mut self, what: &str, hosts: Range<u32>) -> Result<()> {
-        let before = (Instant::now(), self.cpu()?);
+        let (began, cpu) = (Instant::now(), self.cpu()?);
         let mut generator = self.generator.lock().await;
         hosts.clone().for_each(|host| generator.remove_host(host));
         drop(generator);
@@ -189,31 +196,26 @@ impl Run {
         model.running = running;
         model.lost.append(&mut lost);
         // A host's first endpoint has the number of the host.
-        self.finish(what, before, &hosts.collect::<Vec<_>>()).await
+        self.wait_names(&hosts.collect::<Vec<_>>()).await?;
+        self.finish(what, began.elapsed(), cpu).await
     }
 
     async fn burst(&mut self, first_host: u32) -> Result<()> {
         let unused = self.model.hosts * ENDPOINTS_PER_HOST..;
         let endpoints: Vec<_> =
             unused.filter(|it| self.model.host_of(*it) >= first_host).take(BURST).collect();
-        let before = (Instant::now(), self.cpu()?);
+        let (began, cpu) = (Instant::now(), self.cpu()?);
         for endpoint in &endpoints {
             let push = self.change(*endpoint, Operation::Upsert).await?;
             self.send(*endpoint, push).await;
         }
-        self.finish("1,000 remote starts", before, &endpoints).await
+        self.wait_names(&endpoints).await?;
+        self.finish("1,000 remote starts", began.elapsed(), cpu).await
     }
 
-    /// Records the time until DNS is right for `endpoints`, and the CPU time until the daemon is idle.
-    async fn finish(
-        &mut self,
-        what: &str,
-        (began, cpu): (Instant, Duration),
-        endpoints: &[u32],
-    ) -> Result<()> {
-        self.wait_names(endpoints).await?;
-        let took = began.elapsed();
-        self.wait_quiet().await?;
+    /// Records how long a step `took` until DNS was right, and the CPU time from the reading `cpu` until the daemon is idle.
+    async fn finish(&mut self, what: &str, took: Duration, cpu: Duration) -> Result<()> {
+        self.wait_quiet(LONG_WINDOW).await?;
         self.record_times(what, took, self.cpu()?.saturating_sub(cpu));
         self.check().await.map(drop)
     }
@@ -241,12 +243,13 @@ impl Run {
         Ok(())
     }
 
-    async fn wait_quiet(&self) -> Result<()> {
+    /// Waits until the daemon has used less than a tenth of a core during one `window`.
+    async fn wait_quiet(&self, window: Duration) -> Result<()> {
         until("the daemon is idle", async || {
             let before = self.precise_cpu()?;
-            sleep(WINDOW).await;
+            sleep(window).await;
             let used = self.precise_cpu()?.saturating_sub(before);
-            ensure!(used < WINDOW / 10, "it ran for {used:?} of {WINDOW:?}");
+            ensure!(used < window / 10, "it ran for {used:?} of {window:?}");
             Ok(())
         })
         .await
