@@ -5,6 +5,7 @@
 //! Docker need root.
 
 mod anchors;
+mod bridge;
 mod cluster;
 mod core;
 mod dataplane;
@@ -36,6 +37,7 @@ use clap::{Args, Parser, Subcommand};
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask bench --list
+  cargo xtask bench bridge --rounds 30
   cargo xtask bench cluster
   cargo xtask bench cluster --nodes 5 --loss 0
   cargo xtask bench cluster --loss 20 --only burst
@@ -79,6 +81,9 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Benchmark {
+    /// Compare one host with Docker's bridge: starting and removing a container, a published port, outbound TCP
+    #[command(after_help = EXAMPLES)]
+    Bridge(engines::Options),
     /// Compare real netnode processes with the simulator, with and without packet loss
     #[command(after_help = EXAMPLES)]
     Cluster(cluster::Options),
@@ -124,6 +129,7 @@ fn main() -> ExitCode {
 
 fn run(options: &Options) -> Result<ExitCode> {
     match &options.what {
+        Some(Benchmark::Bridge(options)) => engines::run(options, bridge::measure),
         Some(Benchmark::Cluster(options)) => cluster::run(options),
         Some(Benchmark::Core(options)) => core::run(options),
         Some(Benchmark::Dataplane(options)) => dataplane::run(options),
@@ -137,6 +143,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Scale(options)) => scale::run(options),
         Some(Benchmark::Services(options)) => services::run(options),
         None => {
+            println!("{:<10} {}", "bridge", bridge::ABOUT);
             println!("{:<10} {}", "cluster", cluster::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);
             println!("{:<10} {}", "dataplane", dataplane::ABOUT);
