@@ -33,6 +33,9 @@ const PAYLOAD: usize = 56;
 /// netnode's cluster port. A probe ignores SYNs to this port, because the daemons may connect to each other at any
 /// time.
 const CLUSTER_PORT: u16 = 7117;
+/// Flags in byte 13 of a TCP header.
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;
 
 /// The outcome of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,13 +205,15 @@ impl Probe {
     }
 
     fn is_request(&self, packet: &[u8]) -> bool {
-        const SYN: u8 = 0x02;
-        const ACK: u8 = 0x10;
         match self.protocol {
-            // Match any SYN that is not for the cluster port: a SYN has no payload to carry a token, and NAT may have
-            // changed both of its ports.
+            // Match any SYN that a daemon can't have sent: a SYN has no payload to carry a token, and NAT may have
+            // changed both of its ports. Daemons connect to the cluster port, and check the containers of an absent
+            // host with a bare header. The kernel's SYNs always have options.
             Protocol::TCP => {
-                packet[13] & (SYN | ACK) == SYN && packet[2..4] != CLUSTER_PORT.to_be_bytes()
+                let has_options = packet[12] >> 4 > 5;
+                packet[13] & (SYN | ACK) == SYN
+                    && has_options
+                    && packet[2..4] != CLUSTER_PORT.to_be_bytes()
             }
             _ => self.has_token(packet) && !self.is_reply(packet),
         }

@@ -3,10 +3,14 @@
 use std::{net::IpAddr, path::Path};
 
 use netdb_tests::{ping::lost_during_paced, progress::Progress};
+use socket2::Protocol;
 
-use super::{Fate, PAYLOAD, Probe, is_blocked, is_refused, is_silent};
+use super::{Fate, Observer, PAYLOAD, Probe, SYN, is_blocked, is_refused, is_silent};
 use crate::{
+    access_commands::attach,
+    daemon::{addresses, until},
     lab::{Lab, by_hand},
+    outbound::Site,
     ping::answers,
     talk::{Flow, serve},
 };
@@ -81,6 +85,28 @@ fn probe_forwarded_to_a_closed_remote_port_counts_as_delivered() {
     let chain = "chain out { type nat hook output priority 0; tcp dport 80 dnat to 192.0.2.2:81; }";
     by_hand(from, &format!("nft table ip test {{ {chain}; }}"));
     assert_eq!(Probe::connect(from, "192.0.2.1:80").fate(), Fate::Delivered(vec![to.to_owned()]));
+}
+
+#[test]
+fn a_probe_ignores_the_syns_with_which_a_daemon_checks_the_containers_of_an_absent_host() {
+    let test =
+        "a_probe_ignores_the_syns_with_which_a_daemon_checks_the_containers_of_an_absent_host";
+    let Some(mut site) = Site::new(test, 2) else { return };
+    let client = attach(&site, 1, "client", "-n web");
+    let open = attach(&site, 0, "open", "-n web");
+    attach(&site, 0, "closed", "-n web --allow none");
+    let [allowed, denied] = ["open", "closed"].map(|name| {
+        let daemon = &site.daemons[0];
+        addresses(&daemon.ask(daemon.client.endpoint(name)).unwrap())[0]
+    });
+    until("the client reaches the first host", || answers(&client, allowed, PAYLOAD));
+    site.daemons[0].stop();
+    let probe = Probe::connect(&client, &format!("{denied}:80"));
+    let observer = Observer::open(open, allowed, Protocol::TCP).unwrap();
+    until("the second host checks a container", || {
+        observer.received(allowed).iter().any(|packet| packet[13] == SYN)
+    });
+    assert_eq!(probe.fate(), Fate::Blocked);
 }
 
 #[test]
