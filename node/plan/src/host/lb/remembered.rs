@@ -17,7 +17,7 @@ use crate::records::Backend;
 pub struct Remembered {
     /// The slot count of each backend, by virtual address. It is 0 if the backend only has open connections.
     slots: BTreeMap<IpAddr, BTreeMap<IpAddr, usize>>,
-    /// The backend of each slot, by virtual address.
+    /// The backend of each slot, by virtual address. It is cleared once the first rows have arrived or are overdue.
     order: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The remote backends whose rows have not arrived. The current state of all other backends is known.
     awaited: BTreeSet<IpAddr>,
@@ -50,10 +50,10 @@ impl Remembered {
         self.slots.is_empty()
     }
 
-    /// The slots of a virtual address at startup. Backends must keep these slots, or a restart would rewrite every slot in
-    /// every container.
-    pub(super) fn slots_of(&self, vip: IpAddr) -> &[IpAddr] {
-        self.order.get(&vip).map_or(&[], Vec::as_slice)
+    /// The kernel's slots of a virtual address, while the first rows are arriving. Each backend must get these slots back,
+    /// whichever row arrives first, or a restart would rewrite them in every container.
+    pub(super) fn slots_of(&self, vip: IpAddr) -> Option<&[IpAddr]> {
+        self.order.get(&vip).map(Vec::as_slice)
     }
 
     /// Discards a backend whose row has arrived, so that the removal of that row ends its connections.
@@ -63,6 +63,7 @@ impl Remembered {
 
     /// Discards the backends that still get new connections.
     pub(super) fn discard_serving(&mut self) {
+        self.order.clear();
         for (backend, _) in self.slots.values().flatten().filter(|(_, count)| **count > 0) {
             self.awaited.remove(backend);
         }
@@ -70,6 +71,7 @@ impl Remembered {
 
     /// Treats the backends' nodes as failed, so that they get no new connections.
     pub(super) fn mark_failed(&mut self) {
+        self.order.clear();
         self.slots.values_mut().flat_map(BTreeMap::values_mut).for_each(|count| *count = 0);
     }
 

@@ -359,7 +359,7 @@ impl Network {
             }
         }
         self.remembered.add_backends((vip, choice.is_local_only()), &mut weights, &mut keeps);
-        let before = self.balance.get(vip).map_or(self.remembered.slots_of(vip), Spread::slots);
-        Spread::new(before, &weights, keeps)
+        let before = self.remembered.slots_of(vip).or(self.balance.get(vip).map(Spread::slots));
+        Spread::new(before.unwrap_or_default(), &weights, keeps)
     }
 }

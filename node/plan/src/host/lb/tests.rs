@@ -290,8 +290,10 @@ fn a_restart_rewrites_no_slot_although_the_rows_arrive_in_another_order() {
     let empty = SeenFirewall::default();
     let kernel = empty.edited(0, &firewall::edits(&firewall_of(&before), &empty, &none)).unwrap();
 
+    // The addresses of local endpoints are not recovered, so they lack slots until their rows arrive.
+    let own = [at(7), at(20)].into();
     let mut after = Balances::new(HERE);
-    after.remember(NETWORK, Remembered::new(firewall::slots(&kernel), [], &BTreeSet::new()));
+    after.remember(NETWORK, Remembered::new(firewall::slots(&kernel), [], &own));
     after.put_services(&Services::new([service(1, false)]));
     add_backends(&mut after, 1..=20);
     after.forget();
