@@ -23,7 +23,10 @@ use super::{
     names::Names,
     problem::{ApiError, Params},
 };
-use crate::observe::journal::{is_docker_request, is_provisional};
+use crate::{
+    networks::unreachable::Removal,
+    observe::journal::{is_docker_request, is_provisional},
+};
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
@@ -37,17 +40,13 @@ pub(super) async fn remove(
         }
         Err(error) => return Err(error.into()),
     };
-    // The plugin keeps the devices when it replaces a network, which it does because the user has changed the settings.
-    // No container can start on a provisional network.
-    let is_automatic = is_docker_request()
-        && !keep_devices
-        && !is_provisional(Kind::Network, listed.record.name.as_str());
+    let removal = kind_of_removal(&listed.record.name, keep_devices);
     // The plugin passes the ID, and shows the errors to the user.
     let name = if is_docker_request() { listed.record.name.to_string() } else { name };
     // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
     // host may start or stop in between.
-    let mut away = control.networks.unreachable_users(id, &listed, is_automatic).await?;
-    if is_automatic && away.is_empty() && listed.scope == Scope::Cluster {
+    let mut away = control.networks.unreachable_users(id, &listed, removal).await?;
+    if removal == Removal::Unused && away.is_empty() && listed.scope == Scope::Cluster {
         away = control.networks.silent_hosts(id).await?;
     }
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
@@ -65,7 +64,7 @@ pub(super) async fn remove(
         let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
-    away.extend(control.networks.unreachable_users(id, &listed, is_automatic).await?);
+    away.extend(control.networks.unreachable_users(id, &listed, removal).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();
     if !away.is_empty() && !force {
         return Err(maybe_in_use_error(&name, &away).into());
@@ -92,6 +91,17 @@ pub(super) async fn remove(
     let action = if away.is_empty() { Action::Removed } else { Action::ForceRemoved };
     control.record_event((Kind::Network, listed.record.name.as_str(), None), action, &what).await;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// The plugin keeps the devices only when it replaces a network. No container can start on a provisional network.
+fn kind_of_removal(network: &Name, keep_devices: bool) -> Removal {
+    if !is_docker_request() || is_provisional(Kind::Network, network.as_str()) {
+        Removal::Requested
+    } else if keep_devices {
+        Removal::Replaced
+    } else {
+        Removal::Unused
+    }
 }
 
 /// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.

@@ -35,7 +35,7 @@ use crate::{
         ports::DockerPorts,
         store::{QuarantinedAddress, Store},
     },
-    networks::{Networks, scopes::Scopes},
+    networks::{Networks, scopes::Scopes, unreachable::Removal},
     runtime::tasks,
     services::Services,
     settings::{Settings, Timings},
@@ -245,7 +245,7 @@ impl Endpoints {
             let Some(listed) = catalog.get(id) else { continue };
             if self
                 .networks
-                .unreachable_users(id, listed, false)
+                .unreachable_users(id, listed, Removal::Requested)
                 .await
                 .is_ok_and(|it| !it.is_empty())
             {

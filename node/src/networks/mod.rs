@@ -29,7 +29,7 @@ mod rules;
 pub(crate) mod scopes;
 mod spaces;
 pub(crate) mod tables;
-mod unreachable;
+pub(crate) mod unreachable;
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -13,7 +13,7 @@ use netnode_plan::{
 use super::Networks;
 use crate::{
     cluster::{
-        network_lists,
+        network_lists, shutdowns,
         tables::{cluster_filter, cluster_table},
     },
     networks::scopes::{self, JoinScopeError},
@@ -22,18 +22,31 @@ use crate::{
 /// The cluster-wide table in which each node publishes a record about itself.
 const NODES_TABLE: &str = "_nodes";
 
+/// Why a network is being removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// The user has asked for it, or the network is provisional.
+    Requested,
+    /// Docker no longer uses the network, and nothing depends on its removal.
+    Unused,
+    /// The network prevents Docker from creating a new network. No other host's Docker claims it.
+    Replaced,
+}
+
 impl Networks {
     /// Returns the unreachable or starting hosts that may have endpoints on a network. Hosts that have left,
     /// been evicted or expired are excluded, and so are hosts that are attached only for `host_access` or devices.
     ///
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
-    /// which it owns address ranges, until those ranges are reclaimed. If the removal `is_automatic`, that is assumed
-    /// at once, even after a shutdown, because the node may be starting the same project out of this host's reach.
+    /// which it owns address ranges, until those ranges are reclaimed. For an [unused](Removal::Unused) network, that is
+    /// assumed at once, even after a shutdown, because the node may be starting the same project out of this host's
+    /// reach. For a [replaced](Removal::Replaced) network, the record of a shutdown substitutes for the node's rows,
+    /// which this host also forgets when it restarts.
     pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
         listed: &Listed,
-        is_automatic: bool,
+        removal: Removal,
     ) -> Result<BTreeMap<NodeId, Name>, JoinScopeError> {
         let members = self.db.members().await?;
         let states: BTreeMap<NodeId, MemberState> =
@@ -50,7 +63,10 @@ impl Networks {
         let host_only = network_lists::read(&self.db, &host_only).await?;
         away.retain(|node, _| host_only.get(node).is_none_or(|networks| !networks.contains(&id)));
         let remembered = self.row_owners(NODES_TABLE, "").await?;
-        let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
+        let scope = scopes::name_of(id)?;
+        let attached = self.row_owners(ATTACHMENTS, scope.as_str()).await?;
+        let mut shut_down = shutdowns::list(&self.db, &members).await?;
+        shut_down.retain(|_, it| it.scopes.iter().all(|used| used != scope.as_str()));
         let holders = self.range_owners(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A live node counts only if it is still starting, because the caller has already checked the endpoints of
@@ -60,7 +76,8 @@ impl Networks {
             (Some(node_record), Some(attachment)) => {
                 state(node) != Some(MemberState::Alive) || attachment < node_record
             }
-            (Some(_), None) if !is_automatic => false,
+            (Some(_), None) if removal != Removal::Unused => false,
+            (None, None) if removal == Removal::Replaced && shut_down.contains_key(node) => false,
             _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
         Ok(away)

@@ -222,7 +222,7 @@ async fn a_network_stays_for_a_host_that_was_shut_down_and_doctor_explains_why()
     let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
         panic!()
     };
-    for name in ["web", "changed", "unused"] {
+    for name in ["web", "changed", "later", "unused"] {
         create_for_both([a, b], n1, name).await;
     }
     n2.terminate().await.unwrap();
@@ -232,12 +232,25 @@ async fn a_network_stays_for_a_host_that_was_shut_down_and_doctor_explains_why()
     })
     .await
     .unwrap();
-    a.docker(&["network", "rm", "web", "changed", "unused"]).await.unwrap();
+    a.docker(&["network", "rm", "web", "changed", "later", "unused"]).await.unwrap();
     n1.client().network("web").await.unwrap();
     let note = finding(n1, "network web: it may have endpoints on n2").await;
     assert!(!note.is_fault, "{note:?}");
     a.docker(&[&CREATE[..], &["null", "--internal", "changed"]].concat()).await.unwrap();
     a.docker(&["run", "--rm", "--network=changed", "bb", "true"]).await.unwrap();
+
+    // Another network can have the subnet, and a restart doesn't prevent a replacement.
+    n1.terminate().await.unwrap();
+    n1.start().await.unwrap();
+    let subnet = format!(
+        "--subnet={}",
+        n1.client().network("unused").await.unwrap().network.subnets[0].subnet
+    );
+    a.docker(&[&CREATE[..], &["netnode", &subnet, "renamed"]].concat()).await.unwrap();
+    a.docker(&["run", "--rm", "--network=renamed", "bb", "true"]).await.unwrap();
+    n1.client().network("unused").await.unwrap();
+    a.docker(&[&CREATE[..], &["null", "--internal", "later"]].concat()).await.unwrap();
+    a.docker(&["run", "--rm", "--network=later", "bb", "true"]).await.unwrap();
 
     // The hosts take turns.
     n1.terminate().await.unwrap();

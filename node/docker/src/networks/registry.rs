@@ -24,7 +24,7 @@ use crate::{
         gateway_bridge::needs_bridge,
         merge, pinned_subnets,
         pools::{Pools, provisional_name},
-        removal::remove_idle_services,
+        removal::{free_subnets, remove_idle_services},
         snapshot,
     },
     notes::record_attempt,
@@ -175,7 +175,10 @@ impl Registry {
                 Admission::Replace { old, new } => {
                     remove_idle_services(env, &old).await?;
                     env.node.remove_replaced_network(&old).await?;
-                    env.node.create_network(&new).await?;
+                    if let Some(reservation) = known.reservation() {
+                        ignore_not_found(env.node.remove_network(reservation).await)?;
+                    }
+                    self.create_in_cluster(env, &new).await?;
                     with_devices.clear();
                     removed.clear();
                     cluster = snapshot::cluster(env).await?;
@@ -291,7 +294,11 @@ impl Registry {
             self.pools.release_pool(env, subnet).await;
         }
         let create = || async { Ok(env.node.create_network(definition).await?) };
-        retry_while_exists(MAX_CREATE_RETRIES, create).await
+        let created = retry_while_exists(MAX_CREATE_RETRIES, create).await;
+        if created.is_err() && free_subnets(env, definition).await? {
+            return create().await;
+        }
+        created
     }
 
     /// Creates a Docker network for an existing cluster network, and returns its Docker ID.

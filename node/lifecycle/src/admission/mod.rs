@@ -16,10 +16,11 @@ use netnode_api::{
 pub use self::{
     recovery::{belongs_to_others, recover},
     refusal::Refusal,
+    replacement::blocking_leftovers,
 };
 use crate::{
     cluster::Cluster,
-    docker::{EngineNetwork, Spec, find_by_subnet, selected_network, wanted_name},
+    docker::{EngineNetwork, Spec, selected_network, wanted_name, with_subnet},
     ids::ClusterId,
     stored::StoredNetwork,
 };
@@ -68,11 +69,14 @@ pub enum Admission<'a> {
 pub fn decide<'a>(cluster: &'a Cluster, new: Applicant<'a>) -> Result<Admission<'a>, Refusal> {
     let Applicant { known, spec, with_devices, removed } = new;
     let wanted = spec.map(wanted_name);
-    let holder = find_by_subnet(
-        &cluster.networks,
-        &known.settings.subnets,
-        known.name().or(wanted.as_deref()),
-    );
+    let is_namesake = |it: &Network| known.name().or(wanted.as_deref()) == Some(&it.name);
+    // A leftover doesn't reserve its subnet. It stays beside the new network, in case an unreachable host uses it.
+    let holder = with_subnet(&cluster.networks, &known.settings.subnets)
+        .into_iter()
+        .filter(|it| {
+            is_namesake(it) || !replacement::is_leftover(cluster, removed, with_devices, it)
+        })
+        .min_by_key(|it| !is_namesake(it));
     let name = match (known.name(), wanted, holder) {
         (Some(name), ..) => name.to_owned(),
         (None, None, _) => return Ok(Admission::NeedsSpec),

@@ -2,11 +2,22 @@
 //! or an unreachable host have kept the network alive. The new network takes over the devices and the subnets, so that
 //! the devices' configuration files keep working.
 
-use alloc::string::ToString;
+use alloc::{
+    collections::BTreeSet,
+    string::{String, ToString},
+    vec::Vec,
+};
 
-use netnode_api::networks::{CreateNetwork, Network, REPLACES_LABEL};
+use ipnet::IpNet;
+use netnode_api::{
+    networks::{CreateNetwork, Network, REPLACES_LABEL},
+    values::Driver,
+};
 
-use crate::{cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, stored::StoredNetwork};
+use crate::{
+    cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, mirroring::is_unclaimed,
+    stored::StoredNetwork,
+};
 
 /// Returns the network to remove and its replacement, if the network `name` has other settings and no host uses it.
 pub(super) fn plan(
@@ -27,6 +38,41 @@ pub(super) fn plan(
         new.subnets = subnets.map(|it| it.to_string()).collect();
     }
     Some((old.id.as_str().into(), new))
+}
+
+/// Whether this host's Docker has `removed` a network, and only an unreachable host keeps it in the cluster.
+pub(super) fn is_leftover(
+    cluster: &Cluster,
+    removed: &BTreeSet<ClusterId>,
+    with_devices: &BTreeSet<String>,
+    network: &Network,
+) -> bool {
+    removed.contains(&*network.id)
+        && is_unclaimed(cluster, network)
+        && !cluster.is_used_by_others(&network.id)
+        && !cluster.kept.contains(&*network.id)
+        && !with_devices.contains(&network.name)
+}
+
+/// The macvlan networks and routed overlays that are left over after their removal from Docker, and overlap the subnets
+/// of a `new` network. Unlike other overlays, they can't share a subnet.
+pub fn blocking_leftovers<'a>(
+    cluster: &'a Cluster,
+    removed: &BTreeSet<ClusterId>,
+    with_devices: &BTreeSet<String>,
+    new: &CreateNetwork,
+) -> Vec<&'a Network> {
+    let overlaps = |old: IpNet| {
+        let mut subnets = new.subnets.iter().filter_map(|it| it.parse::<IpNet>().ok());
+        subnets.any(|it| it.contains(&old) || old.contains(&it))
+    };
+    let blocks = |it: &&Network| {
+        (it.driver() == Some(Driver::Macvlan) || it.options.contains_key("routed"))
+            && it.name != new.name
+            && it.prefixes().any(overlaps)
+            && is_leftover(cluster, removed, with_devices, it)
+    };
+    cluster.networks.iter().filter(blocks).collect()
 }
 
 /// Whether the Docker network adds, changes or removes a setting of the cluster network. Omitted settings don't count

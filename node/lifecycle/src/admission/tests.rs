@@ -74,3 +74,24 @@ fn a_network_with_other_settings_is_replaced_only_if_no_docker_uses_it() {
     cluster.on_podman.insert("n".into());
     assert!(matches!(decide(&cluster, applicant), Ok(Admission::Request { .. })));
 }
+
+#[test]
+fn a_network_that_remains_for_an_unreachable_host_does_not_reserve_its_subnet() {
+    let networks = vec![network("n", "web", MANAGED_LABEL)];
+    let (mut cluster, known) =
+        (Cluster { networks, ..Cluster::default() }, &unnamed(&["10.0.0.0/20"]));
+    let (same, other) = (called("web"), called("shop"));
+    let (with_devices, removed) = (&BTreeSet::new(), &["n".into()].into());
+    let renamed = Applicant { known, spec: Some(&other), with_devices, removed };
+    assert!(matches!(decide(&cluster, renamed), Ok(Admission::Request { .. })));
+    let again = Applicant { spec: Some(&same), ..renamed };
+    assert_eq!(decide(&cluster, again), Ok(Admission::Join(&cluster.networks[0])));
+
+    let count = |it: &Cluster| blocking_leftovers(it, removed, with_devices, &known.settings).len();
+    assert_eq!(count(&cluster), 0);
+    cluster.networks[0].driver = "macvlan".into();
+    assert_eq!(count(&cluster), 1);
+    cluster.on_podman.insert("n".into());
+    assert_eq!(count(&cluster), 0);
+    assert_eq!(decide(&cluster, renamed), Err(Refusal::SubnetTaken("web".into())));
+}
