@@ -169,6 +169,10 @@ fn a_moved_endpoint_keeps_its_address_if_its_old_host_restarts_alone_and_reuses_
         let findings = daemons[0].ask(daemons[0].client.findings()).unwrap();
         findings.iter().any(|it| it.what.contains("in use by the older endpoint db on host n1"))
     });
+    let findings = daemons[0].ask(daemons[0].client.findings()).unwrap();
+    let advice = "`netdbctl endpoint detach --network web --name db`";
+    assert!(findings.iter().any(|it| it.told().contains(advice)), "{findings:?}");
+    assert!(findings.iter().all(|it| !it.told().contains("endpoint attach")), "{findings:?}");
     until("the new host knows of the duplicate", || {
         assert!(state_of_db(1).is_some(), "the moved endpoint was detached");
         let all = daemons[1].ask(daemons[1].client.all_endpoints()).unwrap();

@@ -27,6 +27,8 @@ pub struct Rival {
     pub name: Name,
     /// Whether the other endpoint wins the conflict because it is older.
     pub wins: bool,
+    /// Whether the other endpoint was moved to its node.
+    pub has_moved: bool,
 }
 
 impl Rival {
@@ -75,8 +77,9 @@ pub fn winners(
     // conflict.
     let lost = clashes.iter().rev().filter(|clash| clash.loser.0 == node);
     let rivals = lost.filter_map(|Clash { claim, winner, loser }| {
-        let name = rows.get(winner)?.record.name.clone();
-        Some((loser.1, Rival { claim: *claim, node: winner.0, name, wins: true }))
+        let record = rows.get(winner)?.record;
+        let (name, has_moved) = (record.name.clone(), record.moves > 0);
+        Some((loser.1, Rival { claim: *claim, node: winner.0, name, wins: true, has_moved }))
     });
     rivals.collect()
 }
@@ -104,9 +107,13 @@ pub fn namesakes(
             let is_other = at.1 != place.1 && !is_replica(here.record, row.record);
             if is_other && found.get(&at.1).is_none_or(|(known, _)| there > *known) {
                 let (node, wins) = (place.0, there > rank(*at, here));
+                let has_moved = row.record.moves > 0;
                 found.insert(
                     at.1,
-                    (there, Rival { claim: Claim::Name, node, name: name.clone(), wins }),
+                    (
+                        there,
+                        Rival { claim: Claim::Name, node, name: name.clone(), wins, has_moved },
+                    ),
                 );
             }
         }

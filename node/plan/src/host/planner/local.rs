@@ -370,6 +370,22 @@ impl Local {
         )
     }
 
+    /// Builds the advice for an endpoint that was attached again although it had moved to another host. With a new
+    /// address, its name would resolve to both containers.
+    pub fn how_to_remove_copy(&self, network: &Name) -> String {
+        let name = &self.name;
+        let step = if self.key.is_some() || self.handed_over {
+            "Stop the copy's container".into()
+        } else {
+            format!(
+                "Run `netdbctl endpoint detach --network {network} --name {name}` on the copy's host"
+            )
+        };
+        format!(
+            "That endpoint was moved there, so this endpoint is probably an outdated copy. {step}"
+        )
+    }
+
     /// Describes how the endpoint is attached to its sandbox.
     pub fn attached(&self) -> Attached {
         Attached {

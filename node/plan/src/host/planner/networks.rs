@@ -315,7 +315,12 @@ impl Planner {
         for (id, rival) in overlay::winners(node, clashes, rows) {
             let local = self.locals.get(&id).filter(|_| rival.needs_reattach());
             let remedy = local.and_then(|local| {
-                Some(local.how_to_reattach(&self.catalog.get(local.network)?.record.name, true))
+                let network = &self.catalog.get(local.network)?.record.name;
+                Some(if rival.has_moved && rival.name == local.name {
+                    local.how_to_remove_copy(network)
+                } else {
+                    local.how_to_reattach(network, true)
+                })
             });
             let sentences: Vec<String> =
                 [self.describe(&rival)].into_iter().chain(remedy).collect();
