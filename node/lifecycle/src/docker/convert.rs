@@ -214,10 +214,14 @@ pub fn is_unspecified_pool(pool: &str) -> bool {
 }
 
 /// If `spec` leaves the choice of subnet open, fills in the cluster network's subnets, so that Docker uses the same
-/// subnets on every host.
+/// subnets on every host. Also spells the gateways as Docker expects them.
 pub fn with_subnets(mut spec: Spec, network: &Network, driver: &str) -> Spec {
     if spec.ipam.config.iter().any(|config| is_unspecified_pool(&config.subnet)) {
         spec.ipam.config = to_docker_spec(network, driver).ipam.config;
+    }
+    // Docker 26 reports an allocated IPv6 gateway with its prefix length, but doesn't accept it in that form.
+    for config in &mut spec.ipam.config {
+        config.gateway = strip_prefix_len(&config.gateway).to_owned();
     }
     spec
 }
@@ -316,6 +320,14 @@ mod tests {
         let message = parse_definition(OWN_IPAM).unwrap_err();
         assert!(message.contains("`--ipam-driver netnode`"), "{message}");
         assert!(message.contains(r#"`ipam: { driver: "null" }`"#), "{message}");
+    }
+
+    #[test]
+    fn the_gateway_of_a_mirror_has_no_prefix_length() {
+        let config = r#"{"IPAM": {"Config": [{"Subnet": "fd00::/64", "Gateway": "fd00::1/64"}]}}"#;
+        let network = crate::cluster::tests::network("n", "web", "");
+        let spec = with_subnets(serde_json::from_str(config).unwrap(), &network, "netnode");
+        assert_eq!(spec.ipam.config[0].gateway, "fd00::1");
     }
 
     #[test]
