@@ -24,6 +24,8 @@ use crate::{
 
 /// How long `promote` waits for the record of a container that has just started.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `undo` waits for the first sync after netnode has started. A host without reachable peers needs some seconds.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns a description of the result.
 pub(super) async fn run(
@@ -82,8 +84,7 @@ async fn undo(
     (project, placement): (&str, &Removal<'_>),
 ) -> Result<String, Failure> {
     // Ask before reading the rows. Otherwise the first sync could end in between.
-    let scopes = client.scopes().await?.attached;
-    let is_synced = scopes.iter().any(|it| it.name == CLUSTER_SCOPE && it.synced);
+    let is_synced = wait_for_sync(client).await?;
     let projects = &client.projects().await?;
     let (own, in_docker) = (projects.own(project), docker::networks()?);
     let all = client.networks().await?;
@@ -141,6 +142,19 @@ async fn undo(
          `--force-recreate` to `docker compose up`.",
         if networks.is_empty() { "" } else { " and from the cluster" }
     )))
+}
+
+/// Returns whether this host has synchronised in time.
+async fn wait_for_sync(client: &Client) -> Result<bool, ClientError> {
+    let deadline = Instant::now() + SYNC_TIMEOUT;
+    loop {
+        let scopes = client.scopes().await?.attached;
+        let is_synced = scopes.iter().any(|it| it.name == CLUSTER_SCOPE && it.synced);
+        if is_synced || Instant::now() >= deadline {
+            return Ok(is_synced);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn remove_from_cluster(client: &Client, network: &Network) -> Result<(), ClientError> {

@@ -185,6 +185,13 @@ impl Facts {
         }
         let hosts: BTreeSet<_> =
             self.projects.users_of(&found.id).map(|it| it.host.as_str()).collect();
+        if hosts.is_empty() {
+            return Err(format!(
+                "network {name} does not match the file: {}. No host takes part in its project, so remove it with \
+                 `netdbctl network rm {name}`, and try again",
+                differences.join("; ")
+            ));
+        }
         Err(format!(
             "network {name} does not match the file: {}. To recreate it, wait until all its hosts ({}) are \
              up, run the first line on each, and then the second:\n  {undo}\n  {}",
