@@ -14,10 +14,7 @@ use netnode_api::{
     values::Driver,
 };
 
-use crate::{
-    cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, mirroring::is_unclaimed,
-    stored::StoredNetwork,
-};
+use crate::{cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, stored::StoredNetwork};
 
 /// Returns the network to remove and its replacement, if the network `name` has other settings and no host uses it.
 pub(super) fn plan(
@@ -48,7 +45,8 @@ pub(super) fn is_leftover(
     network: &Network,
 ) -> bool {
     removed.contains(&*network.id)
-        && is_unclaimed(cluster, network)
+        && network.labels.contains_key(MANAGED_LABEL)
+        && !cluster.has_own_claim(&network.id)
         && !cluster.is_used_by_others(&network.id)
         && !cluster.kept.contains(&*network.id)
         && !with_devices.contains(&network.name)
