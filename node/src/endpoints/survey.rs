@@ -48,7 +48,7 @@ pub(super) async fn watch_host(
     let mut last_survey = Instant::now();
     loop {
         tokio::select! {
-            changed = members.next() => match changed {
+            result = members.next() => match result {
                 Ok(()) => sleep(DEBOUNCE).await,
                 Err(_) => return,
             },

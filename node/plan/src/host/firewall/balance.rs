@@ -188,8 +188,8 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
             (slot_chain_name(of), dnat_rules(&old, of), dnat_rules(&new, of)),
             (chain_name(of), tier_rules(&old, of), tier_rules(&new, of)),
         ];
-        let changed = chains.into_iter().filter(|(_, was, is)| was != is);
-        edits.extend(changed.map(|(chain, _, rules)| Edit::SetRules(chain, rules)));
+        let outdated = chains.into_iter().filter(|(_, was, is)| was != is);
+        edits.extend(outdated.map(|(chain, _, rules)| Edit::SetRules(chain, rules)));
     }
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
