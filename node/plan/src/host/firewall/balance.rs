@@ -183,17 +183,24 @@ pub(super) fn rebalance(before: &SandboxFirewall, now: &SandboxFirewall) -> Opti
     }
     // Drop the edits that have no elements, because the kernel refuses an empty list.
     edits.retain(|edit| edit.elements() > 0 || matches!(edit, Edit::AddSet(..)));
-    for of in Family::BOTH {
-        let chains = [
-            (slot_chain_name(of), dnat_rules(&old, of), dnat_rules(&new, of)),
-            (chain_name(of), tier_rules(&old, of), tier_rules(&new, of)),
-        ];
-        let outdated = chains.into_iter().filter(|(_, was, is)| was != is);
-        edits.extend(outdated.map(|(chain, _, rules)| Edit::SetRules(chain, rules)));
-    }
+    edits.extend(rule_edits(&old, &new));
     let stale = old.difference(&new).copied();
     edits.extend(stale.map(|(of, slots)| Edit::RemoveSet(SetKind::Services(slots).name(of))));
     Some((!edits.is_empty()).then_some((Layer::Packets, edits)).into_iter().collect())
+}
+
+/// Replaces the rules of the chains that differ between two sets of slot counts.
+fn rule_edits(
+    old: &BTreeSet<(Family, usize)>,
+    new: &BTreeSet<(Family, usize)>,
+) -> impl Iterator<Item = Edit> {
+    let chains = Family::BOTH.into_iter().flat_map(|of| {
+        [
+            (slot_chain_name(of), dnat_rules(old, of), dnat_rules(new, of)),
+            (chain_name(of), tier_rules(old, of), tier_rules(new, of)),
+        ]
+    });
+    chains.filter(|(_, was, is)| was != is).map(|(chain, _, rules)| Edit::SetRules(chain, rules))
 }
 
 /// Extracts one (virtual address, backend) pair per slot from the kernel's table, in the order of the slots.
