@@ -13,6 +13,8 @@ pub(crate) const READERS: &str = "docker-readers";
 /// The table in which each host lists the networks on which it has no containers, but only endpoints for the
 /// `host_access` setting or for devices such as laptops and phones.
 pub(crate) const HOST_ONLY: &str = "host-only";
+/// The table in which each host lists the networks that Docker has created, and on which the host has other endpoints.
+pub(crate) const OUTSIDE_DOCKER: &str = "outside-docker";
 /// The number of IDs that fit into a row.
 const MAX_NETWORKS: usize = 4096;
 

@@ -9,8 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use netdb::{Lifetime, MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
-use netnode_plan::records::ATTACHMENTS;
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -18,7 +17,7 @@ use super::{
     clock,
     members::host_name_in,
     rpc,
-    tables::{cluster_filter, cluster_table, delete_if_present, text_by_node},
+    tables::{cluster_table, delete_if_present, text_by_node},
 };
 
 pub(crate) const TABLE: &str = "host-shutdowns";
@@ -39,10 +38,6 @@ pub(crate) struct Shutdown {
     pub(crate) name: netdb::Name,
     /// The time of the shutdown, in microseconds since the Unix epoch by cluster time.
     pub(crate) at_us: u64,
-    /// The gossip scopes of the networks that the host was using, because its containers may outlast netnode. Release
-    /// 0.4.0 doesn't record them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) scopes: Vec<String>,
 }
 
 impl Shutdown {
@@ -61,10 +56,7 @@ pub(crate) async fn record(db: &NetDb) {
     IS_STOPPING.store(true, Ordering::Relaxed);
     let write = async {
         let name = netdb::Name::new(&host_name_in(&db.members().await.ok()?, db.id())).ok()?;
-        let attachments = db.rows(cluster_filter(ATTACHMENTS, Lifetime::Owner, "")).await.ok()?;
-        let own = attachments.iter().map(|(_, it)| &it.entry.row).filter(|it| it.owner == db.id());
-        let scopes = own.map(|it| String::from_utf8_lossy(&it.key).into_owned()).collect();
-        let row = rpc::to_json(&Shutdown { name, at_us: clock::now_us(db).await, scopes });
+        let row = rpc::to_json(&Shutdown { name, at_us: clock::now_us(db).await });
         cluster_table(db, TABLE).await.ok()?.upsert(db.id().0, row).await.ok()
     };
     if !matches!(timeout(WRITE_TIMEOUT, write).await, Ok(Some(_))) {

@@ -59,6 +59,7 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (wireguard::TABLE, &[announcement]),
     (network_lists::READERS, &[host_key, network_list]),
     (network_lists::HOST_ONLY, &[host_key, network_list]),
+    (network_lists::OUTSIDE_DOCKER, &[host_key, network_list]),
     (shutdowns::TABLE, &[json_value]),
     (duplicates::TABLE, &[host_key, |row| text("address", row)]),
     (endpoints::MOVES, &[host_key, move_count]),

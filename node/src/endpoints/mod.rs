@@ -20,6 +20,7 @@
 //! `host_access` attaches the host to the overlays in that setting. `clashes` repairs duplicate allocations after a partition.
 //! `docker_rules` chooses the host's rules for the ports that Docker publishes.
 //! `resets` ends the connections to released addresses, and `pinning` chooses the addresses of placed services.
+//! `outside_docker` lists the Docker networks that other endpoints use.
 
 mod access;
 mod addresses;
@@ -43,6 +44,7 @@ mod gateway;
 mod host_access;
 mod mesh;
 mod moves;
+mod outside_docker;
 mod pinning;
 pub(crate) mod policy_labels;
 mod redirects;

@@ -152,6 +152,11 @@ impl Endpoints {
         tasks::stateless("the reader of pins", &self.addresses, Addresses::follow_pins);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);
+        tasks::stateless(
+            "the list of uses outside Docker",
+            self,
+            Self::advertise_uses_outside_docker,
+        );
         tasks::stateless("the drain timer", self, backends::end_drains);
         tasks::stateless("the egress link manager", self, |it| it.gateway.maintain_links());
         tasks::periodic(

@@ -13,7 +13,7 @@ use netnode_plan::{
 use super::Networks;
 use crate::{
     cluster::{
-        network_lists, shutdowns,
+        network_lists,
         tables::{cluster_filter, cluster_table},
     },
     networks::scopes::{self, JoinScopeError},
@@ -40,8 +40,8 @@ impl Networks {
     /// The rows of a failed node are kept for a day. After that, the node is assumed to use every network in
     /// which it owns address ranges, until those ranges are reclaimed. For an [unused](Removal::Unused) network, that is
     /// assumed at once, even after a shutdown, because the node may be starting the same project out of this host's
-    /// reach. For a [replaced](Removal::Replaced) network, the record of a shutdown substitutes for the node's rows,
-    /// which this host also forgets when it restarts.
+    /// reach. For a [replaced](Removal::Replaced) network, the persistent list of the node's uses outside Docker substitutes
+    /// for its rows, which this host also forgets when it restarts.
     pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
@@ -63,10 +63,9 @@ impl Networks {
         let host_only = network_lists::read(&self.db, &host_only).await?;
         away.retain(|node, _| host_only.get(node).is_none_or(|networks| !networks.contains(&id)));
         let remembered = self.row_owners(NODES_TABLE, "").await?;
-        let scope = scopes::name_of(id)?;
-        let attached = self.row_owners(ATTACHMENTS, scope.as_str()).await?;
-        let mut shut_down = shutdowns::list(&self.db, &members).await?;
-        shut_down.retain(|_, it| it.scopes.iter().all(|used| used != scope.as_str()));
+        let attached = self.row_owners(ATTACHMENTS, scopes::name_of(id)?.as_str()).await?;
+        let outside_docker = cluster_table(&self.db, network_lists::OUTSIDE_DOCKER).await?;
+        let outside_docker = network_lists::read(&self.db, &outside_docker).await?;
         let holders = self.range_owners(id, listed).await?;
         away.retain(|node, _| match (remembered.get(node), attached.get(node)) {
             // A live node counts only if it is still starting, because the caller has already checked the endpoints of
@@ -77,7 +76,9 @@ impl Networks {
                 state(node) != Some(MemberState::Alive) || attachment < node_record
             }
             (Some(_), None) if removal != Removal::Unused => false,
-            (None, None) if removal == Removal::Replaced && shut_down.contains_key(node) => false,
+            (None, None) if removal == Removal::Replaced => {
+                outside_docker.get(node).is_some_and(|networks| networks.contains(&id))
+            }
             _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
         Ok(away)

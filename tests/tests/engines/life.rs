@@ -1,8 +1,11 @@
 //! Tests Docker networks when hosts reconnect after a partition, allocate addresses while a host is off, and leave the
 //! cluster.
 
+use std::path::Path;
+
 use anyhow::ensure;
 use netdb_tests::{
+    endpoints::plug,
     engines::{Engines, Machine},
     node::{FAST_DETECTION, Node},
     wait::until,
@@ -267,6 +270,40 @@ async fn a_network_stays_for_a_host_that_was_shut_down_and_doctor_explains_why()
     .unwrap();
     b.container("db", &["--network=web"], &[]).await.unwrap();
     wait_ping(b, "app", "db").await;
+}
+
+#[tokio::test]
+async fn after_a_power_cut_a_network_is_replaced_unless_the_absent_host_has_an_endpoint() {
+    let test = "after_a_power_cut_a_network_is_replaced_unless_the_absent_host_has_an_endpoint";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    use_fast_detection(&mut engines).await;
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    for name in ["used", "unused"] {
+        create_for_both([a, b], n1, name).await;
+    }
+    b.shell("ip netns add job").await.unwrap();
+    plug(n2, "used", "job", Path::new("/run/netns/job")).await.unwrap();
+    until("the first host has stored the use", async || {
+        let rows = n1.netdbctl(&["table", "dump", "_cluster", "outside-docker"]).await?;
+        ensure!(rows.succeeded()?.stdout.contains("used"));
+        Ok(())
+    })
+    .await
+    .unwrap();
+    n2.kill().unwrap();
+    a.docker(&["network", "rm", "used", "unused"]).await.unwrap();
+    n1.terminate().await.unwrap();
+    n1.start().await.unwrap();
+
+    let start_on_changed = async |name: &str| {
+        a.docker(&[&CREATE[..], &["null", "--internal", name]].concat()).await?;
+        a.docker(&["run", "--rm", "--network", name, "bb", "true"]).await
+    };
+    start_on_changed("unused").await.unwrap();
+    let error = format!("{:#}", start_on_changed("used").await.unwrap_err());
+    assert!(error.contains("it may have endpoints on n2"), "{error}");
 }
 
 /// Creates a network on the first host, and waits until the second host could start a container on it.

@@ -63,23 +63,16 @@ pub(super) async fn apply(env: &Env, step: Step, remaining: &mut Vec<Note>) -> R
     }
 }
 
-/// Removes the leftover networks whose subnets a `new` network needs, and returns whether there were any. A host that
-/// was not shut down may be using them, so the daemon then refuses, and its error tells the user what to do.
+/// Removes the leftover networks whose subnets a `new` network needs, and returns whether there were any. The daemon
+/// refuses if an unreachable host is known to use them, and its error tells the user what to do.
 pub(super) async fn free_subnets(env: &Env, new: &CreateNetwork) -> Result<bool> {
     let (cluster, removed) = (snapshot::cluster(env).await?, env.state.networks().removed);
     let with_devices = env.node.devices().await?.into_iter().map(|it| it.network).collect();
     let leftovers = admission::blocking_leftovers(&cluster, &removed, &with_devices, new);
-    let mut away = env.node.members().await?;
-    away.retain(|it| !matches!(it.state, MemberState::Alive | MemberState::Left));
-    let are_shut_down = !away.is_empty() && away.iter().all(|it| it.shut_down_us.is_some());
     for leftover in &leftovers {
         let id = ClusterId::from(&*leftover.id);
-        if are_shut_down {
-            remove_idle_services(env, &id).await?;
-            ignore_not_found(env.node.remove_replaced_network(&id).await)?;
-        } else {
-            drop_network(env, &id).await?;
-        }
+        remove_idle_services(env, &id).await?;
+        ignore_not_found(env.node.remove_replaced_network(&id).await)?;
     }
     Ok(!leftovers.is_empty())
 }
