@@ -6,7 +6,8 @@
 //! - They serve no requests and own no address ranges.
 //! - They send each write directly to the daemon, which never has to forward it.
 //! - They are all behind one router without delay or loss, and share the machine's cores with the daemon.
-//!   With 500 hosts, the times for lost hosts and for the burst therefore include the generator's own work.
+//!   With 500 hosts, the times for lost hosts and for the burst therefore include the generator's own work. The hosts' clock
+//!   stands still while the generator is behind, so the times by that clock omit most of this work.
 
 mod hosts;
 mod model;

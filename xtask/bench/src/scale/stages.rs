@@ -186,7 +186,7 @@ impl Run {
     }
 
     async fn lose(&mut self, what: &str, hosts: Range<u32>) -> Result<()> {
-        let (began, cpu) = (Instant::now(), self.cpu()?);
+        let (began, hosts_began, cpu) = (Instant::now(), now().mono, self.cpu()?);
         let mut generator = self.generator.lock().await;
         hosts.clone().for_each(|host| generator.remove_host(host));
         drop(generator);
@@ -197,7 +197,13 @@ impl Run {
         model.lost.append(&mut lost);
         // A host's first endpoint has the number of the host.
         self.wait_names(&hosts.collect::<Vec<_>>()).await?;
-        self.finish(what, began.elapsed(), cpu).await
+        let (took, by_hosts) = (began.elapsed(), now().mono.since(hosts_began));
+        self.record(
+            &format!("{what}, by the hosts' clock"),
+            Unit::Microseconds,
+            vec![micros(by_hosts)],
+        );
+        self.finish(what, took, cpu).await
     }
 
     async fn burst(&mut self, first_host: u32) -> Result<()> {
