@@ -30,8 +30,13 @@ fn on_small_disk(test: &str) -> Option<Site> {
     Some(Site { lab, daemons: vec![daemon] })
 }
 
-/// Fills the disk, and runs the commands until one of them fails. Each command's output must contain `warning`.
-fn assert_warning_on_full_disk(mut site: Site, lines: impl Iterator<Item = String>, warning: &str) {
+/// Fills the disk, and runs the commands until one of them fails. `check` receives the standard error of each command, and
+/// the command's number.
+fn run_on_full_disk(
+    mut site: Site,
+    lines: impl Iterator<Item = String>,
+    check: impl Fn(&Site, &str, usize),
+) {
     let mut filler = File::create(site.daemons[0].state("filler")).unwrap();
     let outputs = lines.map(|line| {
         while filler.write_all(&[1; 4096]).is_ok() {}
@@ -39,9 +44,10 @@ fn assert_warning_on_full_disk(mut site: Site, lines: impl Iterator<Item = Strin
         netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &words)
     });
     let failure = outputs
-        .inspect(|(_, _, err)| assert!(err.contains(warning), "{err}"))
-        .find(|(code, ..)| *code != 0);
-    assert!(failure.is_some_and(|(_, _, err)| err.contains("disk")));
+        .enumerate()
+        .inspect(|(number, (_, _, err))| check(&site, err, *number))
+        .find(|(_, (code, ..))| *code != 0);
+    assert!(failure.is_some_and(|(_, (_, _, err))| err.contains("disk")));
     site.daemons[0].kill();
     umount2(site.daemons[0].state_dir(), MntFlags::MNT_DETACH).unwrap();
 }
@@ -60,7 +66,15 @@ fn removing_the_last_rule_on_a_full_disk_warns_about_open_access() {
         run(&site, 0, &add_many_rules(subject), 0, &[]);
     }
     let lines = (0..4).map(|subject| format!("policy rm web db{subject} --all"));
-    assert_warning_on_full_disk(site, lines, "so every destination is allowed");
+    // The disk may fail before or after the last of a command's writes, and then rejects further writes.
+    run_on_full_disk(site, lines, |site, err, subject| {
+        let (_, listed, _) =
+            netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &["policy", "ls", "--json"]);
+        let is_open = !listed.contains(&format!("db{subject}"));
+        let expected =
+            if is_open { "so every destination is allowed" } else { "so repeat the command" };
+        assert!(err.contains(expected), "{err}");
+    });
 }
 
 #[test]
@@ -68,7 +82,9 @@ fn adding_rules_on_a_full_disk_prints_their_warnings() {
     let Some(site) = on_small_disk("adding_rules_on_a_full_disk_prints_their_warnings") else {
         return;
     };
-    assert_warning_on_full_disk(site, (0..4).map(add_many_rules), "matches no running container");
+    run_on_full_disk(site, (0..4).map(add_many_rules), |_, err, _| {
+        assert!(err.contains("matches no running container"), "{err}");
+    });
 }
 
 /// Stops the second host, and records that it runs release 0.4.0.

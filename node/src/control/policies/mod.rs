@@ -127,14 +127,15 @@ pub(super) async fn remove(
     respond(view.changed(&subjects, warnings.collect()), failure)
 }
 
-/// Responds to a request that has changed rules. An error must not hide the change or its warnings.
+/// Responds to a request that has changed rules. An error must not hide the warnings.
 fn respond(
     changed: ChangedRules,
     failure: Option<ApiError>,
 ) -> Result<Json<ChangedRules>, ApiError> {
-    let Some(ApiError(problem)) = failure else { return Ok(Json(changed)) };
-    let message = format!("the rules have changed despite this error: {problem}");
-    Err(ApiError(Problem { message, ..problem }).with_warnings(&changed.warnings))
+    match failure {
+        Some(error) => Err(error.with_warnings(&changed.warnings)),
+        None => Ok(Json(changed)),
+    }
 }
 
 /// Deletes policy rules that were saved when Docker removed their network. Returns `None` if no rules are saved under
@@ -355,7 +356,7 @@ impl Control {
     }
 
     /// Runs `write`, which adds or removes `rules`. Fails if `write` fails without changing any of them. Returns the
-    /// error of a write that has taken effect anyway, as on a full disk.
+    /// error of a write that has taken effect anyway, as on a full disk, with a message that says how far it got.
     async fn write_rules(
         &self,
         network: NetworkId,
@@ -365,9 +366,19 @@ impl Control {
         let count =
             || self.networks.catalog().rules(network).filter(|it| rules.contains(it)).count();
         let before = count();
-        let Err(error) = write.await.map_err(Into::into) else { return Ok(None) };
+        let Err(ApiError(problem)) = write.await.map_err(Into::into) else { return Ok(None) };
         self.networks.tables().latest().await?;
-        if count() == before { Err(error) } else { Ok(Some(error)) }
+        let message = match count() {
+            after if after == before => return Err(ApiError(problem)),
+            after if after == 0 || after == rules.len() => {
+                format!("the rules have changed despite this error: {problem}")
+            }
+            after => format!(
+                "only {} of the rules have changed, so repeat the command after you have fixed this error: {problem}",
+                after.abs_diff(before)
+            ),
+        };
+        Ok(Some(ApiError(Problem { message, ..problem })))
     }
 
     /// Warns if a host that misses a removal can undo it, because release 0.4.0 copies a rule without its command's time.
