@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use netnode_api::{client::ClientError, error::Code};
+use netnode_api::{
+    client::ClientError,
+    error::{Code, Resource},
+};
 use netnode_lifecycle::admission::Refusal;
 use netnode_runtime::{state_file::StateFileError, timers::Retry};
 
@@ -35,6 +38,12 @@ impl CallError {
     /// that is taken has a different code.
     pub(crate) fn is_conflict(&self) -> bool {
         self.code() == Some(Code::Conflict)
+    }
+
+    /// Whether a new network was refused because its subnet overlaps that of another network.
+    pub(crate) fn is_overlap(&self) -> bool {
+        matches!(self, Self::Node(ClientError::Refused(problem))
+            if problem.code == Code::Exists && problem.subject == Some(Resource::Subnet))
     }
 
     /// The error code, if netnode refused the request.

@@ -255,10 +255,14 @@ impl From<NetworkError> for ApiError {
                     .with_hint("specify a different VNI, or omit it to allocate one automatically");
                 Problem { subject: Some(Resource::Vni), ..problem }.into()
             }
+            NetworkError::Overlaps(_) | NetworkError::Local(LocalError::Overlaps(_)) => {
+                let problem = Problem::new(Code::Exists, error)
+                    .with_hint("specify a different subnet, or remove the other network");
+                Problem { subject: Some(Resource::Subnet), ..problem }.into()
+            }
             NetworkError::Exists { .. }
             | NetworkError::Claimed { .. }
-            | NetworkError::Overlaps(_)
-            | NetworkError::Local(LocalError::Exists { .. } | LocalError::Overlaps(_)) => {
+            | NetworkError::Local(LocalError::Exists { .. }) => {
                 Problem::new(Code::Exists, error).into()
             }
             NetworkError::Local(LocalError::NoSubnet(_)) => Problem::new(Code::Full, error).into(),

@@ -306,6 +306,33 @@ async fn after_a_power_cut_a_network_is_replaced_unless_the_absent_host_has_an_e
     assert!(error.contains("it may have endpoints on n2"), "{error}");
 }
 
+#[tokio::test]
+async fn a_remaining_macvlan_network_is_removed_only_for_a_network_that_needs_its_subnet() {
+    let test = "a_remaining_macvlan_network_is_removed_only_for_a_network_that_needs_its_subnet";
+    let Some(mut engines) = Engines::start(test, 2).await.unwrap() else { return };
+    let ([a, b], [n1, n2]) = (&engines.machines[..], &mut engines.cluster.nodes[..]) else {
+        panic!()
+    };
+    let create = async |words: &[&str]| {
+        let macvlan = ["netnode", "--opt=netnode.driver=macvlan", "--opt=parent=eth0"];
+        a.docker(&[&CREATE[..], &macvlan, words].concat()).await
+    };
+    create(&["--subnet=198.51.100.0/24", "old"]).await.unwrap();
+    wait_network(b, "old", true).await;
+    n2.terminate().await.unwrap();
+    a.docker(&["network", "rm", "old"]).await.unwrap();
+    n1.client().network("old").await.unwrap();
+
+    let subnet = "--subnet=198.51.100.0/25";
+    let error = create(&[subnet, "--opt=macvlan_mode=typo", "new"]).await.unwrap_err();
+    assert!(format!("{error:#}").contains("macvlan_mode"), "{error:#}");
+    n1.client().network("old").await.unwrap();
+
+    create(&[subnet, "new"]).await.unwrap();
+    a.docker(&["run", "--rm", "--network=new", "bb", "true"]).await.unwrap();
+    assert!(n1.client().networks().await.unwrap().iter().all(|it| it.name != "old"));
+}
+
 /// Creates a network on the first host, and waits until the second host could start a container on it.
 async fn create_for_both([a, b]: [&Machine; 2], first: &Node, name: &str) {
     a.docker(&[&CREATE[..], &["null", name]].concat()).await.unwrap();

@@ -145,8 +145,9 @@ async fn apply(
         }
         Step::Merge(id) => return Ok(registry.merge(env, &id).await),
         Step::Claim(network, spec) => tables::put(env, CLAIMS_TABLE, &network, &spec).await?,
-        Step::Unclaim(..) | Step::RemoveFromCluster(_) => {
-            return removal::apply(env, step, remaining).await;
+        Step::Unclaim(network, host) => tables::delete(env, CLAIMS_TABLE, &network, &host).await?,
+        Step::RemoveFromCluster(network) => {
+            return removal::remove_unused(env, &network, remaining).await;
         }
     }
     Ok(true)

@@ -19,12 +19,12 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 use crate::{
     engine::PING_TIMEOUT,
     env::Env,
-    error::{Result, if_found, ignore_not_found, retry_while_exists},
+    error::{CallError, Result, if_found, ignore_not_found, retry_while_exists},
     networks::{
         gateway_bridge::needs_bridge,
         merge, pinned_subnets,
         pools::{Pools, provisional_name},
-        removal::{free_subnets, remove_idle_services},
+        removal::{drop_replaced_network, free_subnets},
         snapshot,
     },
     notes::record_attempt,
@@ -173,8 +173,7 @@ impl Registry {
             match admission::decide(&cluster, applicant)? {
                 Admission::NeedsSpec => spec = Some(env.engine.network(id).await?.spec),
                 Admission::Replace { old, new } => {
-                    remove_idle_services(env, &old).await?;
-                    env.node.remove_replaced_network(&old).await?;
+                    drop_replaced_network(env, &old).await?;
                     if let Some(reservation) = known.reservation() {
                         ignore_not_found(env.node.remove_network(reservation).await)?;
                     }
@@ -295,7 +294,9 @@ impl Registry {
         }
         let create = || async { Ok(env.node.create_network(definition).await?) };
         let created = retry_while_exists(MAX_CREATE_RETRIES, create).await;
-        if created.is_err() && free_subnets(env, definition).await? {
+        if created.as_ref().is_err_and(CallError::is_overlap)
+            && free_subnets(env, definition).await?
+        {
             return create().await;
         }
         created

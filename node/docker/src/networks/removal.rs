@@ -27,8 +27,14 @@ pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
     let Some(network) = released else { return Ok(()) };
     for step in mirroring::release(&snapshot::cluster(env).await?, &env.state.networks(), &network)
     {
-        // The next reconciliation reports a network that remains.
-        apply(env, step, &mut Vec::new()).await?;
+        match step {
+            Step::Unclaim(network, host) => {
+                tables::delete(env, CLAIMS_TABLE, &network, &host).await?
+            }
+            // The next reconciliation tries again, and reports a network that remains.
+            Step::RemoveFromCluster(network) => drop(drop_network(env, &network).await),
+            _ => {}
+        }
     }
     Ok(())
 }
@@ -39,28 +45,24 @@ pub(super) async fn abandon(env: &Env, id: &DockerId) -> Result<()> {
     env.state.change(|all| drop(all.docker.networks.remove(id)))
 }
 
-/// Applies one of the steps that [`mirroring::release`] returns, and returns whether it changed anything. Adds a note
-/// to `remaining` if a network can't be removed while a host is unreachable.
-pub(super) async fn apply(env: &Env, step: Step, remaining: &mut Vec<Note>) -> Result<bool> {
-    match step {
-        Step::Unclaim(network, host) => {
-            tables::delete(env, CLAIMS_TABLE, &network, &host).await.map(|()| true)
-        }
-        // The daemon refuses while the network may be in use, which is no fault.
-        Step::RemoveFromCluster(network) => {
-            let Err(error) = drop_network(env, &network).await else { return Ok(true) };
-            tracing::debug!(%network, %error, "an unused network remains in the cluster");
-            let hosts = env.node.members().await?;
-            if hosts.iter().any(|it| !matches!(it.state, MemberState::Alive | MemberState::Left)) {
-                remaining.push(Note::warning(format!(
-                    "a network that you have removed from Docker remains in the cluster, and netnode will remove it as \
-                     soon as it can. The last attempt failed with: {error}"
-                )));
-            }
-            Ok(false)
-        }
-        _ => Ok(false),
+/// Removes a network that no Docker uses from the cluster, and returns whether it is gone. Adds a note to `remaining` if
+/// the network can't be removed while a host is unreachable.
+pub(super) async fn remove_unused(
+    env: &Env,
+    network: &ClusterId,
+    remaining: &mut Vec<Note>,
+) -> Result<bool> {
+    // The daemon refuses while the network may be in use, which is no fault.
+    let Err(error) = drop_network(env, network).await else { return Ok(true) };
+    tracing::debug!(%network, %error, "an unused network remains in the cluster");
+    let hosts = env.node.members().await?;
+    if hosts.iter().any(|it| !matches!(it.state, MemberState::Alive | MemberState::Left)) {
+        remaining.push(Note::warning(format!(
+            "a network that you have removed from Docker remains in the cluster, and netnode will remove it as soon \
+             as it can. The last attempt failed with: {error}"
+        )));
     }
+    Ok(false)
 }
 
 /// Removes the leftover networks whose subnets a `new` network needs, and returns whether there were any. The daemon
@@ -70,9 +72,7 @@ pub(super) async fn free_subnets(env: &Env, new: &CreateNetwork) -> Result<bool>
     let with_devices = env.node.devices().await?.into_iter().map(|it| it.network).collect();
     let leftovers = admission::blocking_leftovers(&cluster, &removed, &with_devices, new);
     for leftover in &leftovers {
-        let id = ClusterId::from(&*leftover.id);
-        remove_idle_services(env, &id).await?;
-        ignore_not_found(env.node.remove_replaced_network(&id).await)?;
+        drop_replaced_network(env, &leftover.id.as_str().into()).await?;
     }
     Ok(!leftovers.is_empty())
 }
@@ -83,7 +83,13 @@ pub(super) async fn drop_network(env: &Env, network: &ClusterId) -> Result<()> {
     ignore_not_found(env.node.remove_network(network).await)
 }
 
-pub(super) async fn remove_idle_services(env: &Env, network: &ClusterId) -> Result<()> {
+/// Like [`drop_network`], for a network that is in the way of a new one.
+pub(super) async fn drop_replaced_network(env: &Env, network: &ClusterId) -> Result<()> {
+    remove_idle_services(env, network).await?;
+    ignore_not_found(env.node.remove_replaced_network(network).await)
+}
+
+async fn remove_idle_services(env: &Env, network: &ClusterId) -> Result<()> {
     for service in env.node.services().await? {
         if is_idle(&service) && *network == service.network {
             ignore_not_found(env.node.remove_service(&service.id).await)?;

@@ -20,7 +20,7 @@ pub use self::{
 };
 use crate::{
     cluster::Cluster,
-    docker::{EngineNetwork, Spec, selected_network, wanted_name, with_subnet},
+    docker::{EngineNetwork, Spec, find_by_subnet, selected_network, wanted_name},
     ids::ClusterId,
     stored::StoredNetwork,
 };
@@ -69,14 +69,12 @@ pub enum Admission<'a> {
 pub fn decide<'a>(cluster: &'a Cluster, new: Applicant<'a>) -> Result<Admission<'a>, Refusal> {
     let Applicant { known, spec, with_devices, removed } = new;
     let wanted = spec.map(wanted_name);
-    let is_namesake = |it: &Network| known.name().or(wanted.as_deref()) == Some(&it.name);
+    let own_name = known.name().or(wanted.as_deref());
     // A leftover doesn't reserve its subnet. It stays beside the new network, in case an unreachable host uses it.
-    let holder = with_subnet(&cluster.networks, &known.settings.subnets)
-        .into_iter()
-        .filter(|it| {
-            is_namesake(it) || !replacement::is_leftover(cluster, removed, with_devices, it)
-        })
-        .min_by_key(|it| !is_namesake(it));
+    let reserving = cluster.networks.iter().filter(|it| {
+        own_name == Some(&it.name) || !replacement::is_leftover(cluster, removed, with_devices, it)
+    });
+    let holder = find_by_subnet(reserving, &known.settings.subnets, own_name);
     let name = match (known.name(), wanted, holder) {
         (Some(name), ..) => name.to_owned(),
         (None, None, _) => return Ok(Admission::NeedsSpec),

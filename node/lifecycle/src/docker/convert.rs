@@ -110,15 +110,21 @@ fn user_options(options: &Options) -> BTreeMap<String, String> {
 }
 
 /// The networks that have one of these subnets, except provisional networks.
-pub fn with_subnet<'a>(all: &'a [Network], subnets: &[String]) -> Vec<&'a Network> {
+pub fn with_subnet<'a>(
+    all: impl IntoIterator<Item = &'a Network>,
+    subnets: &[String],
+) -> Vec<&'a Network> {
     let subnets: Vec<_> = subnets.iter().map(|it| canonical_subnet(it)).collect();
     let has = |network: &&Network| network.subnets.iter().any(|own| subnets.contains(&own.subnet));
-    all.iter().filter(|network| !network.name.starts_with(PROVISIONAL_PREFIX)).filter(has).collect()
+    all.into_iter()
+        .filter(|network| !network.name.starts_with(PROVISIONAL_PREFIX))
+        .filter(has)
+        .collect()
 }
 
 /// Finds a network that has one of these subnets. Among several, prefers the network `name`.
 pub fn find_by_subnet<'a>(
-    all: &'a [Network],
+    all: impl IntoIterator<Item = &'a Network>,
     subnets: &[String],
     name: Option<&str>,
 ) -> Option<&'a Network> {
