@@ -1,55 +1,42 @@
 //! Stored policy rules on a full disk, and beside a host with an older release.
 
-use std::{
-    fs::{self, File},
-    io::Write,
-};
-
 use netnode_api::Payload;
 use netnode_plan::records::{Direction, FEATURES, Feature, POLICY_RULES, StoredRule};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::{
     access_commands::{add_first_rule, run},
-    daemon::{Daemon, until},
+    daemon::until,
     doctor::netdbctl_with_errors,
     lab::Lab,
     outbound::Site,
+    small_disk::SmallDisk,
 };
 
 /// Starts a host with the overlay `web`, whose state directory is on a small disk.
-fn on_small_disk(test: &str) -> Option<Site> {
+fn on_small_disk(test: &str) -> Option<(Site, SmallDisk)> {
     let lab = Lab::new(test, 1)?;
-    let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
-    fs::create_dir(daemon.state_dir()).unwrap();
-    let options = Some("size=16m,mode=700");
-    mount(Some("small"), daemon.state_dir(), Some("tmpfs"), MsFlags::empty(), options).unwrap();
-    daemon.once(&["init"]);
-    daemon.start();
+    let (daemon, disk) = SmallDisk::start_daemon(&lab, 16);
     daemon.create("overlay", "web", false);
-    Some(Site { lab, daemons: vec![daemon] })
+    Some((Site { lab, daemons: vec![daemon] }, disk))
 }
 
 /// Fills the disk, and runs the commands until one of them fails. `check` receives the standard error of each command, and
 /// the command's number.
 fn run_on_full_disk(
-    mut site: Site,
+    (site, disk): (&Site, &SmallDisk),
     lines: impl Iterator<Item = String>,
     check: impl Fn(&Site, &str, usize),
 ) {
-    let mut filler = File::create(site.daemons[0].state("filler")).unwrap();
     let outputs = lines.map(|line| {
-        while filler.write_all(&[1; 4096]).is_ok() {}
+        disk.fill();
         let words: Vec<_> = line.split(' ').collect();
         netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &words)
     });
     let failure = outputs
         .enumerate()
-        .inspect(|(number, (_, _, err))| check(&site, err, *number))
+        .inspect(|(number, (_, _, err))| check(site, err, *number))
         .find(|(_, (code, ..))| *code != 0);
     assert!(failure.is_some_and(|(_, (_, _, err))| err.contains("disk")));
-    site.daemons[0].kill();
-    umount2(site.daemons[0].state_dir(), MntFlags::MNT_DETACH).unwrap();
 }
 
 /// A command that adds enough rules to need new pages on the disk.
@@ -61,13 +48,13 @@ fn add_many_rules(subject: u8) -> String {
 #[test]
 fn removing_the_last_rule_on_a_full_disk_warns_about_open_access() {
     let test = "removing_the_last_rule_on_a_full_disk_warns_about_open_access";
-    let Some(site) = on_small_disk(test) else { return };
+    let Some((site, disk)) = on_small_disk(test) else { return };
     for subject in 0..4 {
         run(&site, 0, &add_many_rules(subject), 0, &[]);
     }
     let lines = (0..4).map(|subject| format!("policy rm web db{subject} --all"));
     // The disk may fail before or after the last of a command's writes, and then rejects further writes.
-    run_on_full_disk(site, lines, |site, err, subject| {
+    run_on_full_disk((&site, &disk), lines, |site, err, subject| {
         let (_, listed, _) =
             netdbctl_with_errors(&site.lab, 0, &site.daemons[0], &["policy", "ls", "--json"]);
         let is_open = !listed.contains(&format!("db{subject}"));
@@ -79,10 +66,11 @@ fn removing_the_last_rule_on_a_full_disk_warns_about_open_access() {
 
 #[test]
 fn adding_rules_on_a_full_disk_prints_their_warnings() {
-    let Some(site) = on_small_disk("adding_rules_on_a_full_disk_prints_their_warnings") else {
+    let Some((site, disk)) = on_small_disk("adding_rules_on_a_full_disk_prints_their_warnings")
+    else {
         return;
     };
-    run_on_full_disk(site, (0..4).map(add_many_rules), |_, err, _| {
+    run_on_full_disk((&site, &disk), (0..4).map(add_many_rules), |_, err, _| {
         assert!(err.contains("matches no running container"), "{err}");
     });
 }

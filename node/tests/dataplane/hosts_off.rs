@@ -1,6 +1,6 @@
 //! A host starts containers while other hosts are off, and clashes are repaired when the hosts meet again.
 
-use std::{collections::BTreeSet, fs, io::Write, time::UNIX_EPOCH};
+use std::{collections::BTreeSet, fs, time::UNIX_EPOCH};
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
@@ -9,12 +9,12 @@ use netnode_api::{
     node::MemberState,
     services::{CreateService, PublishedPort},
 };
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::{
     daemon::{Daemon, addresses, cluster, serving, until, until_known, until_slowly},
     lab::{Lab, by_hand},
     ping::answers,
+    small_disk::SmallDisk,
     talk::{Call, serve_as},
 };
 
@@ -228,12 +228,7 @@ fn a_host_restored_from_backup_can_allocate_addresses_and_duplicate_vips_are_rep
 fn full_disk_blocks_neither_attaches_nor_backend_withdrawal_nor_startup() {
     let test = "full_disk_blocks_neither_attaches_nor_backend_withdrawal_nor_startup";
     let Some(lab) = Lab::new(test, 1) else { return };
-    let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
-    let disk = daemon.state_dir().to_owned();
-    fs::create_dir(&disk).unwrap();
-    mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=8m,mode=700")).unwrap();
-    daemon.once(&["init"]);
-    daemon.start();
+    let (mut daemon, disk) = SmallDisk::start_daemon(&lab, 8);
     daemon.create("overlay", "web", false);
     let vip = format!("{}:80", create_service(&daemon, "api", &[]));
     let [client, stays, ends] = ["client", "stays", "ends"].map(|name| lab.namespace(name));
@@ -242,9 +237,7 @@ fn full_disk_blocks_neither_attaches_nor_backend_withdrawal_nor_startup() {
         daemon.ask(daemon.client.attach_endpoint(&serving("web", name, sandbox))).unwrap();
     }
     serve_as(&stays, "0.0.0.0:80", "stays");
-    let mut filler = fs::File::create(disk.join("filler")).unwrap();
-    let mut fill = || while filler.write_all(&[1; 4096]).is_ok() {};
-    fill();
+    disk.fill();
     lab.remove_namespace(&ends);
     for round in 0..3 {
         until("the backend is withdrawn, and the new endpoints were saved", || {
@@ -253,34 +246,24 @@ fn full_disk_blocks_neither_attaches_nor_backend_withdrawal_nor_startup() {
         until("no connection goes to it", || {
             (0..10).all(|_| Call::to(&client, vip.parse().unwrap()).is_ok())
         });
-        fill();
+        disk.fill();
         let name = format!("new{round}");
         daemon.attach("web", &name, &lab.namespace(&name));
         daemon.kill();
-        fill();
+        disk.fill();
         daemon.start();
     }
-    daemon.kill();
-    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
 }
 
 #[test]
 fn the_first_container_of_a_host_is_attached_on_a_full_disk() {
     let test = "the_first_container_of_a_host_is_attached_on_a_full_disk";
     let Some(lab) = Lab::new(test, 1) else { return };
-    let mut daemon = Daemon::anywhere(&lab.hosts[0].namespace, "n0");
-    let disk = daemon.state_dir().to_owned();
-    fs::create_dir(&disk).unwrap();
-    mount(Some("small"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=8m,mode=700")).unwrap();
-    daemon.once(&["init"]);
-    daemon.start();
+    let (daemon, disk) = SmallDisk::start_daemon(&lab, 8);
     // An internal network needs no gateway bridge, which would be a new network. Docker's containers need none either.
     daemon.create("overlay", "web", true);
-    let mut filler = fs::File::create(disk.join("filler")).unwrap();
-    while filler.write_all(&[1; 4096]).is_ok() {}
+    disk.fill();
     daemon.attach("web", "first", &lab.namespace("first"));
-    daemon.kill();
-    umount2(&disk, MntFlags::MNT_DETACH).unwrap();
 }
 
 #[test]

@@ -96,6 +96,7 @@ mod services;
 mod silence;
 mod sites;
 mod small_buffers;
+mod small_disk;
 mod spellings;
 mod state_files;
 mod strays;
