@@ -132,6 +132,7 @@ impl Node {
 
     pub(super) fn handle_same(&mut self, now: Now, from: NodeId, names: &[(Name, bool)]) {
         for (name, whole) in names {
+            self.repair.end_request(name, from);
             self.handle_agreement(now, name, from, *whole);
             self.repair.record_match(cx!(self), now, name);
             if name.as_str() == CLUSTER_NETWORK {

@@ -39,6 +39,8 @@ const SURVEY_BATCH: usize = 4;
 /// The number of peers that the node with the lowest ID asks at once. That node finishes first, and the other nodes
 /// then get in sync by matching a peer that is in sync, so a large cluster doesn't compare every pair of nodes.
 const FIRST_NODE_SURVEY_BATCH: usize = 128;
+/// The maximum number of comparisons per network that are remembered as unanswered. A forgotten one is repeated later.
+const MAX_ASKED_PEERS: usize = 2 * FIRST_NODE_SURVEY_BATCH;
 
 impl Repair {
     /// Starts the period in which a stored peer may still respond.
@@ -123,6 +125,7 @@ impl Repair {
         for name in &names {
             self.reschedule(cx, now, name);
             self.record_comparison(name, peer);
+            self.record_request(name, peer);
         }
         if self.fetch_all_if_empty(cx, now, name, peer) {
             return;
@@ -136,6 +139,19 @@ impl Repair {
         if let Some(network) = self.networks.get_mut(name) {
             network.recent_peers.record(peer);
         }
+    }
+
+    fn record_request(&mut self, name: &Name, peer: NodeId) {
+        let Some(network) = self.networks.get_mut(name) else { return };
+        if network.asked_peers.len() >= MAX_ASKED_PEERS {
+            network.asked_peers.clear();
+        }
+        network.asked_peers.insert(peer);
+    }
+
+    /// Stops waiting for `peer` to report a match. Returns whether this node was waiting.
+    pub(crate) fn end_request(&mut self, name: &Name, peer: NodeId) -> bool {
+        self.networks.get_mut(name).is_some_and(|network| network.asked_peers.remove(&peer))
     }
 
     fn reschedule(&mut self, cx: &mut Context<'_>, now: Now, name: &Name) {

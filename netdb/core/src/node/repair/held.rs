@@ -65,6 +65,11 @@ impl Repair {
             // dropped a finished writer from its summary before the other side did. Report the replicas as equal.
             let same = alloc::vec![(name.clone(), network.is_fully_synced())];
             send_same(cx, now, from, same);
+            // If this node has started the comparison, it needs that report too. While it holds a tombstone that the peer
+            // has purged, the digests never match, and only the peer would ask about the rows.
+            if self.end_request(name, from) {
+                compare_stored_rows(cx, now, from, name);
+            }
             return;
         }
         let Repairs { gone, forgotten, wanted, mut tombstones } =

@@ -10,7 +10,11 @@ mod held;
 mod pull;
 mod schedule;
 
-use alloc::{collections::BTreeMap, sync::Arc, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    vec::Vec,
+};
 use core::time::Duration;
 
 use netdb_gossip_core::{
@@ -47,6 +51,8 @@ struct NetworkRepair {
     name: Arc<Name>,
     schedule: Schedule,
     recent_peers: RecentPeers,
+    /// The peers with which this node has started a comparison, and that have not reported a match since.
+    asked_peers: BTreeSet<NodeId>,
     /// Nodes that have returned from a partition since the last comparison.
     returned_peers: Vec<NodeId>,
     /// The running pull; there is at most one.
@@ -71,6 +77,7 @@ impl NetworkRepair {
             name,
             schedule,
             recent_peers: RecentPeers::default(),
+            asked_peers: BTreeSet::new(),
             returned_peers: Vec::new(),
             pull: None,
             pull_timed_out: false,

@@ -32,7 +32,13 @@ fn keys(net: &Net, host: usize, network: &str) -> Vec<Vec<u8>> {
     net.node(host).rows(&filter).iter().map(|(_, row)| row.key().to_vec()).collect()
 }
 
-fn write_shared(net: &mut Net, host: usize, network: &str, key: &str, operation: Operation) {
+pub(super) fn write_shared(
+    net: &mut Net,
+    host: usize,
+    network: &str,
+    key: &str,
+    operation: Operation,
+) {
     let write = Write {
         network: name(network),
         table: name("t"),

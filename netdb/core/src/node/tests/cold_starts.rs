@@ -1,6 +1,6 @@
 //! Nodes that start together get in sync promptly, but not before they hold the rows of every running peer.
 
-use super::*;
+use super::{busy::write_shared, *};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -10,15 +10,7 @@ fn is_synced(net: &Net, host: usize) -> bool {
 
 fn write_to_both_networks(net: &mut Net, host: usize, key: &str, operation: Operation) {
     for network in ["net", CLUSTER_NETWORK] {
-        let write = Write {
-            network: name(network),
-            table: name("t"),
-            lifetime: Lifetime::Cluster,
-            key: key.as_bytes().to_vec(),
-            operation,
-            value: [].into(),
-        };
-        net.call(host, |node, now| node.write(now, &write)).unwrap();
+        write_shared(net, host, network, key, operation);
     }
 }
 

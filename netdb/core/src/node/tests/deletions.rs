@@ -119,6 +119,31 @@ fn a_tombstone_is_held_for_a_member_that_is_alive_but_cannot_sync() {
     }
 }
 
+#[test]
+fn a_node_gets_in_sync_while_it_holds_a_tombstone_that_its_peer_has_purged() {
+    // With many writers, the comparison takes more steps, and ends on the other node.
+    for writers in [0, 30] {
+        let mut net = cluster(2, |_| {});
+        for key in (0..writers).map(|n| format!("row-{n}")) {
+            net.write(1, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
+            net.start(1);
+            net.run(Duration::from_secs(2));
+        }
+        net.start(0);
+        net.run(LONG);
+        net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
+        // A node that has just started holds every tombstone.
+        for _ in 0..10 {
+            net.run(LIFE);
+            net.start(0);
+        }
+        assert_eq!([0, 1].map(|host| tombstones(&net, host)), [1, 0]);
+        net.until(Duration::from_secs(2), |net| net.node(0).networks().iter().all(|it| it.synced));
+        net.run(LONG);
+        assert_eq!(tombstones(&net, 0), 0);
+    }
+}
+
 /// Returns three nodes, of which node 2 has updated the row unseen, was switched off and has expired.
 fn cluster_with_expired_member(max_tombstones: usize) -> Net {
     let mut net = cluster(3, |config| {
