@@ -1,14 +1,37 @@
 //! Access to cluster-wide tables, for the components that use them directly.
 
+use std::time::Duration;
+
 use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, Row, Stopped, Table, WriteError,
-    WriteRefused,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, Row, Stopped, Table, Watch, WatchError,
+    WriteError, WriteRefused,
 };
+use tokio::time::sleep;
+
+use crate::runtime::fallbacks::Fallback;
+
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens a persistent table of the whole cluster. `name` must be a valid table name.
 pub(crate) async fn cluster_table(db: &NetDb, name: &'static str) -> Result<Table, Stopped> {
     let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
     network.table(name, Lifetime::Cluster).map_err(|_| Stopped)
+}
+
+/// Watches a table. While the limit of open watches is reached, reports that through `fallback`, and tries again.
+pub(crate) async fn watch_when_possible(
+    table: &Table,
+    fallback: Fallback,
+) -> Result<Watch, Stopped> {
+    loop {
+        match table.watch().await {
+            Err(WatchError::Stopped(stopped)) => return Err(stopped),
+            watched => match fallback.check(watched) {
+                Some(changes) => return Ok(changes),
+                None => sleep(WATCH_RETRY_INTERVAL).await,
+            },
+        }
+    }
 }
 
 /// Selects the rows whose keys begin with `prefix` in a table of the cluster network. `table` must be a valid name.

@@ -10,7 +10,6 @@ use std::{
 
 use ipnet::IpNet;
 use netdb::{Name, Stopped};
-use netnode_api::doctor::Cause;
 use netnode_docker::PROVISIONAL_PREFIX;
 use netnode_plan::{
     host::{
@@ -24,11 +23,7 @@ use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::sleep};
 
 use super::{AddressError, AttachError, AttachRequest, Endpoints};
-use crate::{
-    cluster::{network_lists, tables::cluster_table},
-    runtime::fallbacks::Fallback,
-    settings::NetworkSelection,
-};
+use crate::settings::NetworkSelection;
 
 /// The interval at which failures are retried and the host's routes are read, because a VPN may start at any time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -36,9 +31,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// addresses in the middle of the subnet.
 const PREFERRED_ADDRESSES: u8 = 16;
 const PREFERRED_ATTEMPTS: u8 = 3;
-
-const ADVERTISE: Fallback =
-    Fallback::retried(Cause::Network, "advertise the networks that only `host_access` uses");
 
 /// The current `host_access` setting, and the networks that it selects but to which the host could not be attached.
 #[derive(Clone, Debug)]
@@ -82,30 +74,18 @@ impl Endpoints {
     pub(super) async fn maintain_host_access(self) -> Result<(), Stopped> {
         let (mut selection, mut catalog) =
             (self.host_access.selection.subscribe(), self.networks.watch());
-        let (mut snapshot, table) =
-            (self.watch(), cluster_table(&self.db, network_lists::HOST_ONLY).await?);
         self.gate.wait_open().await?;
         loop {
             catalog.mark_unchanged();
             let selected = selection.borrow_and_update().clone();
             let obstacles = self.update_host_access(&selected).await?;
             self.host_access.obstacles.send_replace(obstacles);
-            let locals = self.planning.locals();
-            let unshared = host_only_networks(&locals);
-            let is_written =
-                ADVERTISE.check(network_lists::write(&self.db, &table, &unshared).await).is_some();
-            let is_active = !selected.is_empty() || locals.values().any(Local::is_host_access);
-            // Wake up as soon as `unshared` changes. It is the published list of networks that only this host's own
-            // endpoints use, and which other hosts may therefore remove. A network must leave that list promptly when a
-            // local container joins it.
-            let is_outdated = snapshot.wait_for(|now| {
-                !Arc::ptr_eq(&now.locals, &locals) && host_only_networks(&now.locals) != unshared
-            });
+            let is_active =
+                !selected.is_empty() || self.planning.locals().values().any(Local::is_host_access);
             tokio::select! {
                 changed = selection.changed() => changed.map_err(|_| Stopped)?,
                 changed = catalog.changed(), if is_active => changed.map_err(|_| Stopped)?,
-                changed = is_outdated => drop(changed.map_err(|_| Stopped)?),
-                () = sleep(CHECK_INTERVAL), if is_active || !is_written => {}
+                () = sleep(CHECK_INTERVAL), if is_active => {}
             }
         }
     }
@@ -208,15 +188,4 @@ fn needs_endpoint(Listed { record, .. }: &Listed) -> bool {
 fn near_middle(subnet: IpNet, offset: u8) -> Option<IpAddr> {
     let size = 1u128 << (subnet.max_prefix_len() - subnet.prefix_len()).min(16);
     address_in(&subnet, size / 2 - u128::from(offset) % (size / 8).max(1))
-}
-
-/// The networks on which this host's only endpoints are for `host_access` or for device gateways.
-fn host_only_networks(locals: &Locals) -> BTreeSet<NetworkId> {
-    let (own, others): (Vec<_>, Vec<_>) =
-        locals.values().partition(|it| it.is_host_access() || it.is_device_gateway());
-    let mut networks: BTreeSet<_> = own.iter().map(|it| it.network).collect();
-    for local in others {
-        networks.remove(&local.network);
-    }
-    networks
 }

@@ -44,7 +44,7 @@ mod gateway;
 mod host_access;
 mod mesh;
 mod moves;
-mod outside_docker;
+mod network_uses;
 mod pinning;
 pub(crate) mod policy_labels;
 mod redirects;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use netdb::{CLUSTER_NETWORK, Lifetime, Stopped, Table, WatchError, WriteError};
+use netdb::{CLUSTER_NETWORK, Lifetime, Stopped, Table, WriteError};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Sandboxes, connected_peers};
 use netnode_plan::{
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Endpoints;
 use crate::{
-    cluster::tables::delete_if_present,
+    cluster::tables::{delete_if_present, watch_when_possible},
     dataplane::planning::Command,
     runtime::{fallbacks::Fallback, tasks},
 };
@@ -78,15 +78,7 @@ impl Endpoints {
     pub(super) async fn find_stale_connections(self) -> Result<(), Stopped> {
         self.gate.wait_open().await?;
         let table = self.released_table().await?;
-        let mut changes = loop {
-            match table.watch().await {
-                Err(WatchError::Stopped(stopped)) => return Err(stopped),
-                watched => match FOLLOW.check(watched) {
-                    Some(changes) => break changes,
-                    None => sleep(EXPIRY_INTERVAL).await,
-                },
-            }
-        };
+        let mut changes = watch_when_possible(&table, FOLLOW).await?;
         let (mut known, mut reported) = (BTreeSet::new(), StaleConnections::new());
         loop {
             let max_wait = if reported.is_empty() { Duration::MAX } else { EXPIRY_INTERVAL };

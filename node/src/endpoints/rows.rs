@@ -109,9 +109,8 @@ impl RowPublisher {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let is_used = self.env.planning.locals().values().any(|it| {
-            it.is_on(network) && !it.is_router() && !it.is_host_access() && !it.is_device_gateway()
-        });
+        let is_used =
+            self.env.planning.locals().values().any(|it| it.is_on(network) && !it.is_automatic());
         let here = is_used.then(|| self.env.db.id());
         let scope = scopes::name_of(network)?;
         let known = self.env.db.known_networks().await?;

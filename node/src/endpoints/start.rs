@@ -153,6 +153,11 @@ impl Endpoints {
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);
         tasks::stateless(
+            "the list of host-only networks",
+            self,
+            Self::advertise_host_only_networks,
+        );
+        tasks::stateless(
             "the list of uses outside Docker",
             self,
             Self::advertise_uses_outside_docker,

@@ -5,10 +5,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use netnode_api::{endpoints::AttachEndpoint, networks::CreateNetwork};
+use netdb_tests::blocking::use_fast_detection;
+use netnode_api::{
+    endpoints::AttachEndpoint,
+    networks::{CreateNetwork, DOCKER_LABEL},
+};
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, until},
+    daemon::{Daemon, addresses, cluster, members, until},
+    doctor::netdbctl_with_errors,
     lab::{Lab, by_hand, in_shell},
     ping::{answers, assert_no_loss_during},
 };
@@ -51,6 +56,38 @@ fn overlays_keep_working_when_a_copy_replaces_the_state_directory() {
     // The other host's mounts are visible too, and must stay where they are.
     assert!(daemons.iter().all(|it| it.namespaces().len() == 1));
     fs::remove_dir_all(aside).expect("the old directory has no mounts");
+}
+
+#[test]
+fn a_restored_host_corrects_its_list_of_used_networks_when_another_host_returns() {
+    use_fast_detection();
+    let test = "a_restored_host_corrects_its_list_of_used_networks_when_another_host_returns";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let mut daemons = members(&lab, 2);
+    let [other, restored] = &mut daemons[..] else { panic!("two hosts") };
+    let labels = [(DOCKER_LABEL.into(), "yes".into())].into();
+    let web = CreateNetwork { name: "web".into(), labels, ..CreateNetwork::default() };
+    until("the network is created", || restored.ask(restored.client.create_network(&web)).is_ok());
+    let is_listed = |on: &Daemon| {
+        netdbctl_with_errors(&lab, 0, on, &["table", "dump", "_cluster", "outside-docker"])
+            .1
+            .contains("web")
+    };
+    let job = restored.attach("web", "job", &lab.namespace("job"));
+    until("the use is listed", || is_listed(other));
+    restored.stop();
+    let backup = back_up(restored);
+    restored.start();
+    restored.until_ready(&job);
+    restored.ask(restored.client.detach_endpoint("web", "job")).unwrap();
+    until("the use is no longer listed", || !is_listed(other));
+    other.stop();
+    restored.stop();
+    restore(restored, &backup);
+    restored.start();
+    restored.until_ready(&job);
+    other.start();
+    until("the use is listed again", || is_listed(other));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use netdb::{NodeId, Stopped, WatchError};
+use netdb::{NodeId, Stopped};
 use netnode_api::{
     compose::{HostRow, Pin},
     doctor::Cause,
@@ -18,7 +18,10 @@ use tokio::{
 
 use super::{AddressError, Addresses};
 use crate::{
-    cluster::{projects, tables::cluster_table},
+    cluster::{
+        projects,
+        tables::{cluster_table, watch_when_possible},
+    },
     ipam::Source,
     runtime::fallbacks::Fallback,
 };
@@ -81,15 +84,7 @@ impl Addresses {
     /// Rereads the pins whenever they or the networks change, until the node stops.
     pub(in super::super) async fn follow_pins(self: Arc<Self>) -> Result<(), Stopped> {
         let table = cluster_table(&self.env.db, Pin::TABLE).await?;
-        let mut changes = loop {
-            match table.watch().await {
-                Err(WatchError::Stopped(stopped)) => return Err(stopped),
-                watched => match FOLLOW.check(watched) {
-                    Some(changes) => break changes,
-                    None => sleep(REREAD_INTERVAL).await,
-                },
-            }
-        };
+        let mut changes = watch_when_possible(&table, FOLLOW).await?;
         let mut catalog = self.env.networks.tables().catalog.clone();
         loop {
             self.read_pins().await?;

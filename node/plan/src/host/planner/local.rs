@@ -279,6 +279,11 @@ impl Local {
             && self.netns != HOST
     }
 
+    /// Whether netnode has created the endpoint automatically. Such an endpoint doesn't keep its network from being removed.
+    pub fn is_automatic(&self) -> bool {
+        self.is_router() || self.is_host_access() || self.is_device_gateway()
+    }
+
     /// The endpoint's identity and the policy rules that apply to it.
     pub fn workload(&self, catalog: &Catalog) -> Workload {
         let identity = access::Identity::new(&self.name, self.backend.as_ref(), Some(&self.policy));
