@@ -53,7 +53,8 @@ pub(super) fn is_leftover(
 }
 
 /// The macvlan networks and routed overlays that are left over after their removal from Docker, and overlap the subnets
-/// of a `new` network. Unlike other overlays, they can't share a subnet.
+/// of a `new` network. Unlike other overlays, they can't share a subnet. The list is empty if a network that is in use
+/// overlaps too.
 pub fn blocking_leftovers<'a>(
     cluster: &'a Cluster,
     removed: &BTreeSet<ClusterId>,
@@ -65,12 +66,15 @@ pub fn blocking_leftovers<'a>(
         subnets.any(|it| it.contains(&old) || old.contains(&it))
     };
     let blocks = |it: &&Network| {
-        (it.driver() == Some(Driver::Macvlan) || it.options.contains_key("routed"))
-            && it.name != new.name
-            && it.prefixes().any(overlaps)
-            && is_leftover(cluster, removed, with_devices, it)
+        let is_exclusive = match new.driver() {
+            Some(Driver::Macvlan) => it.driver() == Some(Driver::Macvlan),
+            _ => it.options.contains_key("routed"),
+        };
+        is_exclusive && it.name != new.name && it.prefixes().any(overlaps)
     };
-    cluster.networks.iter().filter(blocks).collect()
+    let blocking: Vec<_> = cluster.networks.iter().filter(blocks).collect();
+    let can_be_freed = blocking.iter().all(|it| is_leftover(cluster, removed, with_devices, it));
+    if can_be_freed { blocking } else { Vec::new() }
 }
 
 /// Whether the Docker network adds, changes or removes a setting of the cluster network. Omitted settings don't count

@@ -87,10 +87,15 @@ fn a_network_that_remains_for_an_unreachable_host_does_not_reserve_its_subnet() 
     let again = Applicant { spec: Some(&same), ..renamed };
     assert_eq!(decide(&cluster, again), Ok(Admission::Join(&cluster.networks[0])));
 
-    let count = |it: &Cluster| blocking_leftovers(it, removed, with_devices, &known.settings).len();
+    let macvlan = CreateNetwork { driver: "macvlan".into(), ..known.settings.clone() };
+    let count = |it: &Cluster| blocking_leftovers(it, removed, with_devices, &macvlan).len();
     assert_eq!(count(&cluster), 0);
     cluster.networks[0].driver = "macvlan".into();
     assert_eq!(count(&cluster), 1);
+    let in_use = Network { id: "m".into(), name: "lan".into(), ..cluster.networks[0].clone() };
+    cluster.networks.push(in_use);
+    assert_eq!(count(&cluster), 0);
+    cluster.networks.pop();
     cluster.on_podman.insert("n".into());
     assert_eq!(count(&cluster), 0);
     assert_eq!(decide(&cluster, renamed), Err(Refusal::SubnetTaken("web".into())));
