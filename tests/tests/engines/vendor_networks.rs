@@ -111,6 +111,27 @@ async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
     run(b, "netdbctl policy isolate shop_default --off && netdbctl compose undo").await;
 }
 
+#[tokio::test]
+async fn right_after_a_boot_undo_removes_a_network_or_says_that_it_remains() {
+    let test = "right_after_a_boot_undo_removes_a_network_or_says_that_it_remains";
+    let Some(mut engines) = start(test).await else { return };
+    use_fast_detection(&mut engines).await;
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    save([a, b], "shop/compose.yml", "services: { web: { image: bb } }");
+    run(a, "netdbctl compose").await;
+    cut_off(b, &engines.cluster.nodes).await;
+    run(a, "netdbctl compose -p unshared").await;
+    // A host whose peer is off needs some seconds until it counts as synchronised.
+    engines.power_off(&[0, 1]).unwrap();
+    engines.power_on(0).await.unwrap();
+    let a = &engines.machines[0];
+    let said = run(a, "netdbctl compose -p unshared undo 2>&1").await;
+    assert!(said.contains("from this host and from the cluster"), "{said}");
+    // The other host knows this network, and may have used it since.
+    let said = run(a, "! netdbctl compose undo 2>&1").await;
+    assert!(said.contains("from this host, but shop_default remains in the cluster"), "{said}");
+}
+
 async fn check_participation(a: &Machine, b: &Machine) {
     run(a, "netdbctl compose").await;
     assert!(run(a, "docker network prune -f").await.contains("shop_default"));

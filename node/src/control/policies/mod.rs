@@ -374,7 +374,8 @@ impl Control {
                 format!("the rules have changed despite this error: {problem}")
             }
             after => format!(
-                "only {} of the rules have changed, so repeat the command after you have fixed this error: {problem}",
+                "only {} of the rules have changed, so repeat the command for the others (see `netdbctl policy ls`) \
+                 after you have fixed this error: {problem}",
                 after.abs_diff(before)
             ),
         };

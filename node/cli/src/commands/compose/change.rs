@@ -26,6 +26,8 @@ use crate::{
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `undo` waits for the first sync after netnode has started. A host without reachable peers needs some seconds.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+const START_AGAIN: &str =
+    "To start its containers again, add `--force-recreate` to `docker compose up`";
 
 /// Returns a description of the result.
 pub(super) async fn run(
@@ -134,14 +136,26 @@ async fn undo(
             }
         }
         for network in &networks {
-            remove_from_cluster(client, network).await?;
+            remove_from_cluster(client, network)
+                .await
+                .map_err(|it| with_progress(it, project, network))?;
         }
     }
     Ok(with_notes(format!(
-        "Removed the networks of project {project} from this host{}. To start its containers again, add \
-         `--force-recreate` to `docker compose up`.",
+        "Removed the networks of project {project} from this host{}. {START_AGAIN}.",
         if networks.is_empty() { "" } else { " and from the cluster" }
     )))
+}
+
+/// Adds what `undo` has already done to the daemon's refusal to remove a network from the cluster.
+fn with_progress(error: ClientError, project: &str, network: &Network) -> ClientError {
+    let ClientError::Refused(mut problem) = error else { return error };
+    problem.message = format!(
+        "removed the networks of project {project} from this host, but {} remains in the cluster: {problem}. \
+         {START_AGAIN}",
+        network.name
+    );
+    ClientError::Refused(problem)
 }
 
 /// Returns whether this host has synchronised in time.

@@ -188,7 +188,8 @@ impl Facts {
         if hosts.is_empty() {
             return Err(format!(
                 "network {name} does not match the file: {}. No host takes part in its project, so remove it with \
-                 `netdbctl network rm {name}`, and try again",
+                 `netdbctl network rm {name}`, and try again. That also deletes its policy rules, so save the output of \
+                 `netdbctl policy ls` first",
                 differences.join("; ")
             ));
         }
