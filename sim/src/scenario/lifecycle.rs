@@ -82,6 +82,9 @@ fn run(world: &mut World, is_mixed: bool) -> Outcome {
         }
     }
     lab.converge()?;
+    if !is_mixed {
+        recreate_without_a_rule(&mut lab)?;
+    }
     clean_up(&mut lab)
 }
 
@@ -183,6 +186,31 @@ fn start_elsewhere_after_down(lab: &mut Lab<'_>) -> Outcome {
         lab.pass(Duration::from_secs(1))?;
     }
     Ok(())
+}
+
+/// Lets a host that is cut off remove and recreate a network, while another host adds a rule to it. Single random steps
+/// rarely do that, because `down` keeps a network while a host is unreachable, and `undo` keeps it for other participants.
+fn recreate_without_a_rule(lab: &mut Lab<'_>) -> Outcome {
+    let step = |host, action| Step { host, project: Project::Shop, action };
+    let host = lab.world.draws.index(lab.hosts.len());
+    let (other, rule) = ((host + 1) % lab.hosts.len(), RULES[lab.world.draws.index(RULES.len())]);
+    for rule in RULES {
+        lab.remove_rule_everywhere(Project::Shop, rule)?;
+    }
+    lab.converge()?;
+    for host in 0..lab.hosts.len() {
+        lab.take(step(host, Action::Down))?;
+        lab.take(step(host, Action::Undo))?;
+    }
+    lab.converge()?;
+    lab.take(step(host, Action::Compose))?;
+    lab.converge()?;
+    lab.world.partition(&[vec![host]]);
+    lab.take(step(other, Action::PolicyAdd(rule)))?;
+    if lab.take(step(host, Action::Undo))? && lab.take(step(host, Action::Compose))? {
+        lab.world.figures.count("networks recreated without knowing of a rule");
+    }
+    lab.converge()
 }
 
 /// Takes or restores a backup, or changes the release of the first host. No write is lost, because the hosts agree.
