@@ -122,7 +122,7 @@ fn a_tombstone_is_held_for_a_member_that_is_alive_but_cannot_sync() {
 #[test]
 fn a_node_gets_in_sync_while_it_holds_a_tombstone_that_its_peer_has_purged() {
     // With many writers, the comparison takes more steps, and ends on the other node.
-    for writers in [0, 30] {
+    for writers in [1, 30] {
         let mut net = cluster(2, |_| {});
         for key in (0..writers).map(|n| format!("row-{n}")) {
             net.write(1, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
