@@ -56,9 +56,10 @@ impl World {
         self.mark_disturbed(host, self.now() + FAREWELL_TIMEOUT);
         if let Some(farewell) = how_told {
             if farewell != Farewell::Restarting
-                && let Some(node) = self.hosts.get(host).map(|host| host.id)
+                && let Some(entry) = self.hosts.get_mut(host)
             {
-                self.ledger.withdrawn(node);
+                entry.has_withdrawn = true;
+                self.ledger.withdrawn(entry.id);
             }
             self.on(host, |node, now| node.farewell(now, farewell))?;
             let deadline = self.now() + FAREWELL_TIMEOUT;

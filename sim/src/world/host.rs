@@ -61,6 +61,8 @@ pub struct Host {
     /// A snapshot of the disk, which the scenario can restore.
     pub copy: Option<Content>,
     pub(crate) node: Option<Node>,
+    /// Whether the node has withdrawn its `Owner` rows, and runs only until its peers have acknowledged that.
+    pub(crate) has_withdrawn: bool,
     pub(crate) watch: Option<WatchId>,
     /// The numbers (such as addresses) allocated on this host, which survive a restart.
     pub given: BTreeSet<u128>,
@@ -88,6 +90,7 @@ impl Host {
             generation: Generation(0),
             copy: None,
             node: None,
+            has_withdrawn: false,
             watch: None,
             given: BTreeSet::new(),
             ipam: None,
@@ -149,7 +152,7 @@ impl Host {
             node.set_agreement(fake_agreement(self.public));
             node.set_signature(fake_signature);
         }
-        self.node = Some(node);
+        (self.node, self.has_withdrawn) = (Some(node), false);
         self.watch = None;
         self.record_generation();
         Ok(())

@@ -114,7 +114,9 @@ impl Names {
     /// Refreshes the set of endpoint rows that live owners have.
     fn update_live_rows(&mut self, world: &World) {
         let mut found = BTreeMap::new();
-        for owner in world.running() {
+        let owners =
+            world.hosts().iter().filter(|it| world.is_running(it.index) && !it.has_withdrawn);
+        for owner in owners.map(|it| it.index) {
             for (network, rows) in Rows::own(world, owner) {
                 for row in rows.endpoints {
                     let content = RowContent { names: names(&row.record), writer: row.writer };
