@@ -29,6 +29,8 @@ pub(super) struct History {
     pub(super) log: Vec<String>,
     pub(super) writes: Vec<Write>,
     pub(super) starts: Vec<Start>,
+    /// The time at which each run has ended.
+    pub(super) ends: BTreeMap<RunId, Duration>,
     pub(super) watches: Vec<WatchLog>,
     /// The nodes that lost their disks.
     pub(super) lost: BTreeSet<NodeId>,

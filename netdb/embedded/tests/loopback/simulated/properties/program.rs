@@ -68,7 +68,7 @@ pub(super) struct Program {
     pub(super) db: NetDb,
     pub(super) network: Network,
     pub(super) tables: [Table; 2],
-    run: RunId,
+    pub(super) run: RunId,
     mirrors: Vec<Mirror<u64>>,
     recorder: Recorder,
     bug: Option<Bug>,

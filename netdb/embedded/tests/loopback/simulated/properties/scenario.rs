@@ -156,7 +156,8 @@ impl Scenario {
             Step::Stop => {
                 let farewell = self.choose(&[Farewell::Restarting, Farewell::ShuttingDown]);
                 self.recorder.log(&format!("{farewell:?}"));
-                self.programs[index].take().unwrap().db.stop(farewell).await.unwrap();
+                self.programs[index].as_ref().unwrap().db.stop(farewell).await.unwrap();
+                self.end_run(index);
             }
             Step::Restart => self.restart(index).await,
             Step::LoseDisk => {
@@ -209,7 +210,13 @@ impl Scenario {
     async fn kill(&mut self, index: usize) {
         self.cluster.kill(index).await;
         self.paused.remove(&index);
-        self.programs[index] = None;
+        self.end_run(index);
+    }
+
+    fn end_run(&mut self, index: usize) {
+        if let Some(program) = self.programs[index].take() {
+            self.history().ends.insert(program.run, self.recorder.now());
+        }
     }
 
     async fn restart(&mut self, index: usize) {
@@ -225,6 +232,7 @@ impl Scenario {
             program.network.mark_complete().await.unwrap();
         }
         self.paused.remove(&index);
+        self.end_run(index);
         self.programs[index] = Some(program);
     }
 

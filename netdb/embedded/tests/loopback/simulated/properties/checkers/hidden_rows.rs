@@ -2,11 +2,14 @@
 //!
 //! Slow watchers are left out, because the time of their events doesn't show when the row returned.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use netdb::DeleteReason;
 
 use crate::simulated::properties::history::History;
+
+/// The time within which a watcher sees the effect of a packet.
+const TRANSIT_TIME: Duration = Duration::from_millis(50);
 
 pub(super) fn check(history: &History) -> Result<(), String> {
     for watch in history.watches.iter().filter(|watch| !watch.is_slow) {
@@ -20,6 +23,10 @@ pub(super) fn check(history: &History) -> Result<(), String> {
             else {
                 continue;
             };
+            // The row rightly returns if the last packets of its own run show that the run had not failed.
+            if history.ends.get(&write.run).is_none_or(|end| change.time < *end + TRANSIT_TIME) {
+                continue;
+            }
             let mut later_runs = history.starts[write.run + 1..].iter();
             if later_runs.any(|start| start.node == write.node && start.time < change.time) {
                 return Err(format!(
