@@ -29,7 +29,7 @@ pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
     {
         match step {
             Step::Unclaim(network, host) => {
-                tables::delete(env, CLAIMS_TABLE, &network, &host).await?
+                tables::delete(env, CLAIMS_TABLE, &network, &host).await?;
             }
             // The next reconciliation tries again, and reports a network that remains.
             Step::RemoveFromCluster(network) => drop(drop_network(env, &network).await),
