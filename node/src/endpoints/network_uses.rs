@@ -48,7 +48,7 @@ impl Endpoints {
     ) -> Result<(), Stopped> {
         let (table, mut snapshot) = (cluster_table(&self.db, table).await?, self.watch());
         // After a restore from a backup, this host's own later list arrives from another host, and must be corrected.
-        let mut changes = watch_when_possible(&table, fallback).await?;
+        let mut rows = watch_when_possible(&table, fallback).await?;
         self.gate.wait_open().await?;
         loop {
             let locals = self.planning.locals();
@@ -60,7 +60,7 @@ impl Endpoints {
             });
             tokio::select! {
                 changed = is_outdated => drop(changed.map_err(|_| Stopped)?),
-                event = changes.next() => drop(event.ok_or(Stopped)?),
+                event = rows.next() => drop(event.ok_or(Stopped)?),
                 () = sleep(RETRY_INTERVAL), if !is_written => {}
             }
         }
