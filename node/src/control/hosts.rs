@@ -4,16 +4,20 @@
 //! Responses are JSON, as in the control API. They are paginated because messages between nodes have a size
 //! limit.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
-use netdb::{MAX_REQUEST, MemberState, NetDb, NodeId, Stopped};
+use netdb::{MAX_REQUEST, MemberState, Name, NetDb, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
 };
-use netnode_plan::records::EndpointId;
+use netnode_plan::records::{EndpointId, NetworkId, is_for_host};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
@@ -95,6 +99,14 @@ pub(super) struct HostResponses<T> {
     pub(super) items: Vec<(NodeId, Vec<T>)>,
     /// The members that did not respond.
     pub(super) silent: Vec<NodeId>,
+}
+
+/// What the other running hosts report about their use of a network.
+pub(super) struct RemoteUsers {
+    /// The hosts that have endpoints on the network.
+    pub(super) confirmed: BTreeSet<NodeId>,
+    /// The hosts that count as running, but did not respond. The failure detector needs some seconds to notice a partition.
+    pub(super) silent: BTreeMap<NodeId, Name>,
 }
 
 /// Serves requests from other hosts until the node stops.
@@ -240,15 +252,31 @@ impl Control {
         Ok(HostResponses { names: Names::from_members(&members), items, silent })
     }
 
+    /// Asks the other running hosts for their endpoints on a network, apart from those that are removed with it.
+    pub(super) async fn remote_users(&self, network: NetworkId) -> Result<RemoteUsers, Stopped> {
+        let is_running = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
+        let HostResponses { items, silent, .. } =
+            self.query_hosts_if(is_running, Vec::new(), next_endpoints).await?;
+        let network = network.to_string();
+        let users = items.into_iter().filter(|(node, listed)| {
+            let mut endpoints = listed.iter().map(|it| &it.endpoint);
+            endpoints.any(|it| it.network == network && !is_for_host(*node, &it.name, &it.netns))
+        });
+        // Read the members again, because a host may have returned during the query.
+        let members = self.db.members().await?.into_iter();
+        let silent = members.filter(|it| is_running(it.state) && silent.contains(&it.member.id));
+        Ok(RemoteUsers {
+            confirmed: users.map(|(node, _)| node).collect(),
+            silent: silent.filter_map(|it| Some((it.member.id, it.name?))).collect(),
+        })
+    }
+
     /// The endpoints of all hosts.
     pub(super) async fn all_endpoints(&self) -> Result<AllEndpoints, Stopped> {
-        let next = |_, last: Option<&PagedEndpoint>| {
-            let after = last.map(|last| last.endpoint.id.clone()).unwrap_or_default();
-            HostRequest::Endpoints { after }
-        };
         let own = endpoints::all(self).into_iter();
         let own = own.map(|endpoint| PagedEndpoint { endpoint, more_aliases: false }).collect();
-        let HostResponses { names, items, mut silent } = self.query_hosts(own, next).await?;
+        let HostResponses { names, items, mut silent } =
+            self.query_hosts(own, next_endpoints).await?;
         let whole = items.into_iter().map(async |(node, listed)| {
             (node, timeout(HOST_TIMEOUT, self.with_all_aliases(node, listed)).await.ok().flatten())
         });
@@ -314,6 +342,11 @@ impl Control {
         }
         Ok(items)
     }
+}
+
+/// The request for the page of endpoints that follows `last`.
+fn next_endpoints(_: NodeId, last: Option<&PagedEndpoint>) -> HostRequest {
+    HostRequest::Endpoints { after: last.map(|it| it.endpoint.id.clone()).unwrap_or_default() }
 }
 
 /// The sort key: host, then network, then name.

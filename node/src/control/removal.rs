@@ -20,6 +20,7 @@ use netnode_plan::{
 
 use super::{
     Control,
+    hosts::RemoteUsers,
     names::Names,
     problem::{ApiError, Params},
 };
@@ -46,9 +47,6 @@ pub(super) async fn remove(
     // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
     // host may start or stop in between.
     let mut away = control.networks.unreachable_users(id, &listed, removal).await?;
-    if removal == Removal::Unused && away.is_empty() && listed.scope == Scope::Cluster {
-        away = control.networks.silent_hosts(id).await?;
-    }
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         return Err(has_devices_error(&name).into());
     }
@@ -63,6 +61,18 @@ pub(super) async fn remove(
             format!("cannot remove network {name}: it still has services: {}", names.join(", "));
         let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
+    }
+    // The rows of a host that has just returned may not have arrived yet, so ask the hosts too.
+    let may_have_users = listed.scope == Scope::Cluster
+        && !is_provisional(Kind::Network, listed.record.name.as_str());
+    if may_have_users && (away.is_empty() || force) {
+        let RemoteUsers { confirmed, silent } = control.remote_users(id).await?;
+        if !confirmed.is_empty() {
+            return Err(in_use_error(&control, &name, listed.scope, &confirmed).await?.into());
+        }
+        if removal == Removal::Unused {
+            away.extend(silent);
+        }
     }
     away.extend(control.networks.unreachable_users(id, &listed, removal).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId, Stopped};
+use netdb::{Dot, Filter, Lifetime, MemberState, Name, NodeId};
 use netnode_plan::{
     numbers::ring::Ring,
     records::{ATTACHMENTS, NetworkId},
@@ -82,19 +82,6 @@ impl Networks {
             _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
         });
         Ok(away)
-    }
-
-    /// Returns the hosts that count as alive, but don't respond to a request about a network. The failure detector needs
-    /// some seconds to notice a partition.
-    pub(crate) async fn silent_hosts(
-        &self,
-        id: NetworkId,
-    ) -> Result<BTreeMap<NodeId, Name>, Stopped> {
-        let members = self.db.members().await?.into_iter();
-        let silent = self.usage(Some(id)).await?.1.silent;
-        let found =
-            members.filter(|it| it.state == MemberState::Alive && silent.contains(&it.member.id));
-        Ok(found.filter_map(|it| Some((it.member.id, it.name?))).collect())
     }
 
     /// Returns each node that owns a row under `key`, including failed nodes, with the ID of that write.

@@ -156,8 +156,12 @@ impl Daemon {
 
     /// Reads the count of DNS events of this kind from the daemon's metrics.
     pub(crate) fn events(&self, event: &str) -> u64 {
-        let metrics = self.ask(self.client.metrics()).unwrap();
-        let named = format!("netnode_dns_events_total{{event=\"{event}\"}} ");
+        self.counter(&format!("netnode_dns_events_total{{event=\"{event}\"}}"))
+    }
+
+    /// Reads a counter from the daemon's metrics.
+    pub(crate) fn counter(&self, name: &str) -> u64 {
+        let (metrics, named) = (self.ask(self.client.metrics()).unwrap(), format!("{name} "));
         let line = metrics.lines().find_map(|line| line.strip_prefix(&named));
         line.unwrap_or_else(|| panic!("no {named} in {metrics}")).parse().unwrap()
     }

@@ -1,13 +1,39 @@
-//! A network that is removed while a host which uses it is cut off.
+//! A network that is removed while a host which uses it is cut off, or has just returned.
 
 use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{client::ClientError, doctor::Cause, endpoints::EndpointState, error::Code};
 
 use crate::{
-    daemon::{addresses, cluster, until},
+    daemon::{addresses, cluster, members_with, until, until_known},
     lab::{Lab, by_hand},
     ping::answers,
 };
+
+#[test]
+fn a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived() {
+    let test = "a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    // The hosts don't notice the short partition, and don't compare their rows soon after it.
+    let slow = ["NETNODE_PROBE_PERIOD", "NETNODE_COMPARE_INTERVAL", "NETNODE_COMPARE_INTERVAL_MAX"];
+    let daemons = members_with(&lab, &[slow.map(|name| (name, "1m")); 2]);
+    let [here, there] = &daemons[..] else { panic!("two hosts") };
+    here.create("overlay", "web", false);
+    until_known(&daemons, "web");
+    // Before the partition, the first host has the network's rows, and the second host has an address range.
+    let sandbox = lab.namespace("one");
+    here.attach("web", "other", &lab.namespace("other"));
+    there.attach("web", "one", &sandbox);
+    there.ask(there.client.remove_endpoint("one")).unwrap();
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    there.attach("web", "one", &sandbox);
+    until("the host has given up sending the row", || {
+        there.counter("netnode_frames_lost_total") > 0
+    });
+    here.ask(here.client.remove_endpoint("other")).unwrap();
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 up");
+    let error = here.ask(here.client.remove_network("web")).unwrap_err().to_string();
+    assert!(error.contains("it still has endpoints on n1"), "{error}");
+}
 
 #[test]
 fn network_used_by_a_partitioned_host_can_be_removed_only_with_force() {

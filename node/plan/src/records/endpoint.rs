@@ -94,12 +94,17 @@ pub fn host_endpoint_name(node: NodeId) -> String {
     format!("host-{}", node.short())
 }
 
+/// Whether netnode created the endpoint with this name and sandbox automatically, to connect the host `owner` or that
+/// host's devices (laptops and phones) to the network. Such an endpoint is removed together with its network.
+pub fn is_for_host(owner: NodeId, name: &str, netns: &str) -> bool {
+    (netns == "host" && name == host_endpoint_name(owner))
+        || name.starts_with(&format!("devices-{}-", owner.short()))
+}
+
 impl EndpointRecord {
-    /// Whether netnode created this endpoint automatically, to connect the host `owner` or that host's devices (laptops
-    /// and phones) to the network. Such an endpoint is removed together with its network.
+    /// Applies [`is_for_host`] to this endpoint.
     pub fn is_for_host(&self, owner: NodeId) -> bool {
-        (self.netns == "host" && self.name.as_str() == host_endpoint_name(owner))
-            || self.name.as_str().starts_with(&format!("devices-{}-", owner.short()))
+        is_for_host(owner, self.name.as_str(), &self.netns)
     }
 }
 

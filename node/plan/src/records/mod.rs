@@ -56,6 +56,7 @@ pub use backend::{Backend, MAX_WEIGHT};
 pub(crate) use endpoint::latest;
 pub use endpoint::{
     EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX, host_endpoint_name,
+    is_for_host,
 };
 pub use features::{FEATURES, Feature};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
