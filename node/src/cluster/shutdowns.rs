@@ -10,6 +10,7 @@ use std::{
 };
 
 use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
+use netnode_api::doctor::Cause;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -17,10 +18,13 @@ use super::{
     clock,
     members::host_name_in,
     rpc,
-    tables::{cluster_table, delete_if_present, text_by_node},
+    tables::{cluster_table, delete_if_present, text_by_node, watch_when_possible},
 };
+use crate::runtime::fallbacks::Fallback;
 
 pub(crate) const TABLE: &str = "host-shutdowns";
+const WITHDRAW: Fallback =
+    Fallback::retried(Cause::Network, "follow the record of this host's last shutdown");
 /// How long a host that is shutting down waits for the record of its shutdown to be written to disk.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The upper limit for a shutdown time: the start of the year 10,000, which RFC 3339 can't express.
@@ -68,7 +72,7 @@ pub(crate) async fn record(db: &NetDb) {
 /// host's disk was restored from a backup, the row may arrive later from another host.
 pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     let table = cluster_table(&db, TABLE).await.ok()?;
-    let mut changes = table.watch().await.ok()?;
+    let mut changes = watch_when_possible(&table, &db.id().0, WITHDRAW).await.ok()?;
     loop {
         if table.get_one(db.id().0).await.ok()?.is_some()
             && !IS_STOPPING.load(Ordering::Relaxed)

@@ -18,13 +18,15 @@ pub(crate) async fn cluster_table(db: &NetDb, name: &'static str) -> Result<Tabl
     network.table(name, Lifetime::Cluster).map_err(|_| Stopped)
 }
 
-/// Watches a table. While the limit of open watches is reached, reports that through `fallback`, and tries again.
+/// Watches the rows whose keys begin with `prefix`. While the limit of open watches is reached, reports that through
+/// `fallback`, and tries again.
 pub(crate) async fn watch_when_possible(
     table: &Table,
+    prefix: &[u8],
     fallback: Fallback,
 ) -> Result<Watch, Stopped> {
     loop {
-        match table.watch().await {
+        match table.watch_prefix(prefix).await {
             Err(WatchError::Stopped(stopped)) => return Err(stopped),
             watched => match fallback.check(watched) {
                 Some(changes) => return Ok(changes),

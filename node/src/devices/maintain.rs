@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::FutureExt;
 use netdb::{CLUSTER_NETWORK, Stopped};
-use netnode_api::devices::Key;
+use netnode_api::{devices::Key, doctor::Cause};
 use netnode_plan::{
     devices::{find_network, gateway_address},
     records::NetworkId,
@@ -13,7 +13,11 @@ use netnode_plan::{
 use tokio::time::{Instant, sleep};
 
 use super::{DeviceError, Devices, PUBLISH, Running};
-use crate::endpoints::DeviceGateway;
+use crate::{
+    cluster::tables::watch_when_possible, endpoints::DeviceGateway, runtime::fallbacks::Fallback,
+};
+
+const FOLLOW: Fallback = Fallback::retried(Cause::Network, "follow the removed devices");
 
 /// Interval between checks of the gateways.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,7 +40,7 @@ pub(super) enum Startup {
 impl Devices {
     /// Disconnects each device that another host removes. Runs until the node stops.
     pub(super) async fn follow_removals(&self) -> Option<()> {
-        let mut changes = self.tables.removals.watch().await.ok()?;
+        let mut changes = watch_when_possible(&self.tables.removals, &[], FOLLOW).await.ok()?;
         loop {
             changes.next().await?;
             while changes.next().now_or_never().flatten().is_some() {}

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netdb::{Name, NodeId, Stopped};
+use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::Local,
     records::{EndpointId, EndpointRecord, NetworkId},
@@ -19,7 +20,7 @@ use super::{AttachError, Endpoints, attach::Identity};
 use crate::{
     cluster::{
         members,
-        tables::{cluster_table, delete_if_present},
+        tables::{cluster_table, delete_if_present, watch_when_possible},
     },
     runtime::{fallbacks::Fallback, timers},
 };
@@ -27,6 +28,7 @@ use crate::{
 /// The cluster table of moves that the old host may have missed. The key is that host's ID followed by the endpoint's ID,
 /// and the value is the move counter. Earlier releases replicate the table without reading it.
 pub(crate) const MOVES: &str = "endpoint-moves";
+const FOLLOW: Fallback = Fallback::retried(Cause::Network, "follow the moved endpoints");
 const RECORD: Fallback = Fallback::degraded(
     "record the endpoint's move",
     "if you detach it before its old host is back, it reappears there",
@@ -137,7 +139,7 @@ impl Endpoints {
     pub(super) async fn follow_recorded_moves(self) -> Option<()> {
         self.gate.wait_open().await.ok()?;
         let table = cluster_table(&self.db, MOVES).await.ok()?;
-        let mut changes = table.watch().await.ok()?;
+        let mut changes = watch_when_possible(&table, &[], FOLLOW).await.ok()?;
         loop {
             let (roster, mut needs_retry) = (self.db.roster().await.ok()?, false);
             for row in table.list([]).await.ok()? {

@@ -48,7 +48,7 @@ impl Endpoints {
     ) -> Result<(), Stopped> {
         let (table, mut snapshot) = (cluster_table(&self.db, table).await?, self.watch());
         // After a restore from a backup, this host's own later list arrives from another host, and must be corrected.
-        let mut rows = watch_when_possible(&table, fallback).await?;
+        let mut rows = watch_when_possible(&table, &self.db.id().0, fallback).await?;
         self.gate.wait_open().await?;
         loop {
             let locals = self.planning.locals();

@@ -78,7 +78,7 @@ impl Endpoints {
     pub(super) async fn find_stale_connections(self) -> Result<(), Stopped> {
         self.gate.wait_open().await?;
         let table = self.released_table().await?;
-        let mut changes = watch_when_possible(&table, FOLLOW).await?;
+        let mut changes = watch_when_possible(&table, &[], FOLLOW).await?;
         let (mut known, mut reported) = (BTreeSet::new(), StaleConnections::new());
         loop {
             let max_wait = if reported.is_empty() { Duration::MAX } else { EXPIRY_INTERVAL };

@@ -84,7 +84,7 @@ impl Addresses {
     /// Rereads the pins whenever they or the networks change, until the node stops.
     pub(in super::super) async fn follow_pins(self: Arc<Self>) -> Result<(), Stopped> {
         let table = cluster_table(&self.env.db, Pin::TABLE).await?;
-        let mut changes = watch_when_possible(&table, FOLLOW).await?;
+        let mut changes = watch_when_possible(&table, &[], FOLLOW).await?;
         let mut catalog = self.env.networks.tables().catalog.clone();
         loop {
             self.read_pins().await?;

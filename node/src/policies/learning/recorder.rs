@@ -24,13 +24,14 @@ use super::{
     watched::{Surroundings, Watched},
 };
 use crate::{
-    cluster::{clock, members::host_name_in},
+    cluster::{clock, members::host_name_in, tables::watch_when_possible},
     dns::Dns,
     endpoints::policy_labels::Member,
     policies::members::LocalMembers,
     runtime::{fallbacks::Fallback, tasks, timers::ticks},
 };
 
+const FOLLOW: Fallback = Fallback::retried(Cause::Network, "follow the policy learning sessions");
 const STORE: Fallback =
     Fallback::retried(Cause::Disk, "store the connections for `netdbctl policy suggest`");
 
@@ -82,7 +83,7 @@ impl Recorder {
 
     /// Runs until the node stops.
     pub(super) async fn run(&mut self) -> Option<()> {
-        let mut changes = self.learning.sessions.watch().await.ok()?;
+        let mut changes = watch_when_possible(&self.learning.sessions, &[], FOLLOW).await.ok()?;
         let mut snapshots = self.members.endpoints.watch();
         let mut rows = self.members.networks.tables().rows.clone();
         let (mut reads, mut expiry) = (ticks(READ_INTERVAL), ticks(EXPIRY_INTERVAL));
