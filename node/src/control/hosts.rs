@@ -4,15 +4,11 @@
 //! Responses are JSON, as in the control API. They are paginated because messages between nodes have a size
 //! limit.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
-use netdb::{MAX_REQUEST, MemberState, Name, NetDb, NodeId, Stopped};
+use netdb::{MAX_REQUEST, MemberState, NetDb, NodeId, Stopped};
 use netnode_api::{
     endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
@@ -41,7 +37,12 @@ const MAX_INLINE_ALIASES: usize = 128;
 #[serde(rename_all = "snake_case")]
 pub(super) enum HostRequest {
     /// The host's endpoints with an ID greater than `after`.
-    Endpoints { after: String },
+    Endpoints {
+        after: String,
+        /// The ID of the only network of interest, which keeps the response small. Release 0.4 ignores this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        network: Option<String>,
+    },
     /// The aliases of one endpoint, starting at index `from`.
     Aliases { endpoint: String, from: usize },
     /// Requests up to `most` journal events whose sequence number is greater than `after`, and that are no older than
@@ -101,12 +102,13 @@ pub(super) struct HostResponses<T> {
     pub(super) silent: Vec<NodeId>,
 }
 
-/// What the other running hosts report about their use of a network.
+/// What the other hosts report about their use of a network.
+#[derive(Default)]
 pub(super) struct RemoteUsers {
     /// The hosts that have endpoints on the network.
     pub(super) confirmed: BTreeSet<NodeId>,
-    /// The hosts that count as running, but did not respond. The failure detector needs some seconds to notice a partition.
-    pub(super) silent: BTreeMap<NodeId, Name>,
+    /// The members that did not respond.
+    pub(super) silent: Vec<NodeId>,
 }
 
 /// Serves requests from other hosts until the node stops.
@@ -121,9 +123,9 @@ pub(crate) async fn serve(control: Arc<Control>) {
 async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply, Stopped> {
     let Some(request) = request else { return Ok(Reply::Now(Vec::new())) };
     Ok(Reply::Now(match request {
-        HostRequest::Endpoints { after } => {
+        HostRequest::Endpoints { after, network } => {
             let mut own = endpoints::all(control);
-            own.retain(|endpoint| endpoint.id > after);
+            own.retain(|it| it.id > after && network.as_ref().is_none_or(|id| *id == it.network));
             own.sort_by(|one, other| one.id.cmp(&other.id));
             encode_page(own.into_iter().map(PagedEndpoint::with_inline_aliases), true)
         }
@@ -255,28 +257,23 @@ impl Control {
     /// Asks the other running hosts for their endpoints on a network, apart from those that are removed with it.
     pub(super) async fn remote_users(&self, network: NetworkId) -> Result<RemoteUsers, Stopped> {
         let is_running = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
-        let HostResponses { items, silent, .. } =
-            self.query_hosts_if(is_running, Vec::new(), next_endpoints).await?;
         let network = network.to_string();
+        let next = |_, last: Option<&PagedEndpoint>| endpoints_after(last, Some(&network));
+        let HostResponses { items, silent, .. } =
+            self.query_hosts_if(is_running, Vec::new(), next).await?;
         let users = items.into_iter().filter(|(node, listed)| {
             let mut endpoints = listed.iter().map(|it| &it.endpoint);
             endpoints.any(|it| it.network == network && !is_for_host(*node, &it.name, &it.netns))
         });
-        // Read the members again, because a host may have returned during the query.
-        let members = self.db.members().await?.into_iter();
-        let silent = members.filter(|it| is_running(it.state) && silent.contains(&it.member.id));
-        Ok(RemoteUsers {
-            confirmed: users.map(|(node, _)| node).collect(),
-            silent: silent.filter_map(|it| Some((it.member.id, it.name?))).collect(),
-        })
+        Ok(RemoteUsers { confirmed: users.map(|(node, _)| node).collect(), silent })
     }
 
     /// The endpoints of all hosts.
     pub(super) async fn all_endpoints(&self) -> Result<AllEndpoints, Stopped> {
+        let next = |_, last: Option<&PagedEndpoint>| endpoints_after(last, None);
         let own = endpoints::all(self).into_iter();
         let own = own.map(|endpoint| PagedEndpoint { endpoint, more_aliases: false }).collect();
-        let HostResponses { names, items, mut silent } =
-            self.query_hosts(own, next_endpoints).await?;
+        let HostResponses { names, items, mut silent } = self.query_hosts(own, next).await?;
         let whole = items.into_iter().map(async |(node, listed)| {
             (node, timeout(HOST_TIMEOUT, self.with_all_aliases(node, listed)).await.ok().flatten())
         });
@@ -345,8 +342,9 @@ impl Control {
 }
 
 /// The request for the page of endpoints that follows `last`.
-fn next_endpoints(_: NodeId, last: Option<&PagedEndpoint>) -> HostRequest {
-    HostRequest::Endpoints { after: last.map(|it| it.endpoint.id.clone()).unwrap_or_default() }
+fn endpoints_after(last: Option<&PagedEndpoint>, network: Option<&str>) -> HostRequest {
+    let after = last.map(|it| it.endpoint.id.clone()).unwrap_or_default();
+    HostRequest::Endpoints { after, network: network.map(str::to_owned) }
 }
 
 /// The sort key: host, then network, then name.

@@ -44,13 +44,20 @@ pub(super) async fn remove(
     let removal = kind_of_removal(&listed.record.name, keep_devices);
     // The plugin passes the ID, and shows the errors to the user.
     let name = if is_docker_request() { listed.record.name.to_string() } else { name };
-    // Look for unreachable hosts that may use the network both before and after querying the other hosts, because a
-    // host may start or stop in between.
-    let mut away = control.networks.unreachable_users(id, &listed, removal).await?;
+    let mut away = control.networks.unreachable_users(id, &listed, removal, &[]).await?;
+    // The rows of a host that has just returned may not have arrived yet, so ask the hosts. That can take seconds, and
+    // therefore comes before the checks that must be current.
+    let is_shared = listed.scope == Scope::Cluster
+        && !is_provisional(Kind::Network, listed.record.name.as_str());
+    let RemoteUsers { confirmed, silent } = if is_shared && (away.is_empty() || force) {
+        control.remote_users(id).await?
+    } else {
+        RemoteUsers::default()
+    };
     if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
         return Err(has_devices_error(&name).into());
     }
-    let nodes = control.endpoints.rows.nodes_on(id).await?;
+    let nodes = &control.endpoints.rows.nodes_on(id).await? | &confirmed;
     if !nodes.is_empty() {
         return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());
     }
@@ -62,19 +69,8 @@ pub(super) async fn remove(
         let hint = "remove the services first with `netdbctl service rm`";
         return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
     }
-    // The rows of a host that has just returned may not have arrived yet, so ask the hosts too.
-    let may_have_users = listed.scope == Scope::Cluster
-        && !is_provisional(Kind::Network, listed.record.name.as_str());
-    if may_have_users && (away.is_empty() || force) {
-        let RemoteUsers { confirmed, silent } = control.remote_users(id).await?;
-        if !confirmed.is_empty() {
-            return Err(in_use_error(&control, &name, listed.scope, &confirmed).await?.into());
-        }
-        if removal == Removal::Unused {
-            away.extend(silent);
-        }
-    }
-    away.extend(control.networks.unreachable_users(id, &listed, removal).await?);
+    // A host may have stopped in the meantime.
+    away.extend(control.networks.unreachable_users(id, &listed, removal, &silent).await?);
     let away: Vec<&str> = away.values().map(Name::as_str).collect();
     if !away.is_empty() && !force {
         return Err(maybe_in_use_error(&name, &away).into());

@@ -255,7 +255,7 @@ impl Endpoints {
             let Some(listed) = catalog.get(id) else { continue };
             if self
                 .networks
-                .unreachable_users(id, listed, Removal::Requested)
+                .unreachable_users(id, listed, Removal::Requested, &[])
                 .await
                 .is_ok_and(|it| !it.is_empty())
             {

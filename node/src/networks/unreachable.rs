@@ -42,16 +42,22 @@ impl Networks {
     /// assumed at once, even after a shutdown, because the node may be starting the same project out of this host's
     /// reach. For a [replaced](Removal::Replaced) network, the persistent list of the node's uses outside Docker substitutes
     /// for its rows, which this host also forgets when it restarts.
+    ///
+    /// The `silent` hosts have not responded to a request. They count as unreachable, because the failure detector needs
+    /// some seconds to notice a partition.
     pub(crate) async fn unreachable_users(
         &self,
         id: NetworkId,
         listed: &Listed,
         removal: Removal,
+        silent: &[NodeId],
     ) -> Result<BTreeMap<NodeId, Name>, JoinScopeError> {
         let members = self.db.members().await?;
         let states: BTreeMap<NodeId, MemberState> =
             members.iter().map(|info| (info.member.id, info.state)).collect();
         let state = |node: &NodeId| states.get(node).copied();
+        let is_away =
+            |node: &NodeId| state(node) != Some(MemberState::Alive) || silent.contains(node);
         let mut away: BTreeMap<NodeId, Name> = self.db.admitted().await?.into_iter().collect();
         away.retain(|node, _| *node != self.db.id() && state(node) != Some(MemberState::Left));
         let roster = self.db.roster().await?;
@@ -72,14 +78,12 @@ impl Networks {
             // fully started nodes. A node is still starting if its attachment row is older than its node record: at
             // startup it writes the attachment rows, then the node record, and then the attachment rows again once its
             // endpoints are published.
-            (Some(node_record), Some(attachment)) => {
-                state(node) != Some(MemberState::Alive) || attachment < node_record
-            }
+            (Some(node_record), Some(attachment)) => is_away(node) || attachment < node_record,
             (Some(_), None) if removal != Removal::Unused => false,
             (None, None) if removal == Removal::Replaced => {
                 outside_docker.get(node).is_some_and(|networks| networks.contains(&id))
             }
-            _ => state(node) != Some(MemberState::Alive) && holders.contains(node),
+            _ => is_away(node) && holders.contains(node),
         });
         Ok(away)
     }

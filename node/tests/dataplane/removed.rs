@@ -1,10 +1,18 @@
 //! A network that is removed while a host which uses it is cut off, or has just returned.
 
+use std::time::Duration;
+
 use netdb_tests::blocking::use_fast_detection;
-use netnode_api::{client::ClientError, doctor::Cause, endpoints::EndpointState, error::Code};
+use netnode_api::{
+    client::ClientError,
+    doctor::Cause,
+    endpoints::{AttachEndpoint, EndpointState},
+    error::Code,
+};
+use tokio::time::sleep;
 
 use crate::{
-    daemon::{addresses, cluster, members_with, until, until_known},
+    daemon::{addresses, cluster, members_with, serving, until, until_known},
     lab::{Lab, by_hand},
     ping::answers,
 };
@@ -33,6 +41,46 @@ fn a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived(
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 up");
     let error = here.ask(here.client.remove_network("web")).unwrap_err().to_string();
     assert!(error.contains("it still has endpoints on n1"), "{error}");
+}
+
+#[test]
+fn an_endpoint_that_is_attached_while_a_removal_waits_for_a_host_keeps_its_network() {
+    let test = "an_endpoint_that_is_attached_while_a_removal_waits_for_a_host_keeps_its_network";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = members_with(&lab, &[[("NETNODE_PROBE_PERIOD", "1m")]; 2]);
+    let (here, sandbox) = (&daemons[0], lab.namespace("one"));
+    here.create("overlay", "web", false);
+    until_known(&daemons, "web");
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    let results = here.ask(async {
+        let attach = async {
+            sleep(Duration::from_millis(200)).await;
+            let request = AttachEndpoint { service: None, ..serving("web", "one", &sandbox) };
+            here.client.attach_endpoint(&request).await
+        };
+        Ok(tokio::join!(here.client.remove_network("web"), attach))
+    });
+    let (removed, attached) = results.unwrap();
+    assert!(removed.is_ok() != attached.is_ok(), "{removed:?}, {attached:?}");
+}
+
+#[test]
+fn a_network_is_not_removed_if_a_host_that_has_used_it_does_not_respond() {
+    let test = "a_network_is_not_removed_if_a_host_that_has_used_it_does_not_respond";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = members_with(&lab, &[[("NETNODE_PROBE_PERIOD", "1m")]; 2]);
+    let [here, there] = &daemons[..] else { panic!("two hosts") };
+    here.create("overlay", "web", false);
+    until_known(&daemons, "web");
+    let other = lab.namespace("other");
+    here.attach("web", "other", &other);
+    let address = addresses(&there.attach("web", "one", &lab.namespace("one")))[0];
+    until("the first host knows the endpoint", || answers(&other, address, 56));
+    there.ask(there.client.remove_endpoint("one")).unwrap();
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    here.ask(here.client.remove_endpoint("other")).unwrap();
+    let error = here.ask(here.client.remove_network("web")).unwrap_err().to_string();
+    assert!(error.contains("endpoints on n1"), "{error}");
 }
 
 #[test]
