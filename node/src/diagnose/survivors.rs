@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::join_all, stream};
-use netdb::{MemberState, NodeId, Stopped};
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
 use netnode_kernel::Namespace;
 use netnode_plan::{
     access::{Connection, Workload},
@@ -25,7 +25,7 @@ use netnode_plan::{
         survivors::{self, Answering},
     },
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{Context, probe};
 use crate::endpoints::policy_labels::Member;
@@ -68,15 +68,18 @@ async fn follow_containers(context: &Context) -> Result<(), Stopped> {
     let mut changes = tables.replicated.clone();
     // For each answering endpoint, the number of further probes that it may miss before it counts as gone.
     let mut credit = BTreeMap::new();
-    let mut silent = BTreeMap::<NodeId, Silence>::new();
+    let mut silent = SilentHosts::new();
     loop {
         changes.mark_unchanged();
         let mut targets = plan(context).await?;
         let (nodes, now): (BTreeSet<_>, _) =
             (targets.keys().map(|(_, (node, _))| *node).collect(), Instant::now());
         silent.retain(|node, _| nodes.contains(node));
+        forget_returned(&mut silent, &context.db.members().await?);
         credit.retain(|key, _| targets.contains_key(key));
-        targets.retain(|(_, (node, _)), _| silent.get(node).is_none_or(|it| it.next_probe <= now));
+        targets.retain(|(_, (node, _)), _| {
+            silent.get(node).is_none_or(|(_, it)| it.next_probe <= now)
+        });
         let ask = async |(key, probes): (_, Vec<Probe>)| {
             (key, join_all(probes.iter().map(Probe::send)).await.contains(&true))
         };
@@ -94,17 +97,34 @@ async fn follow_containers(context: &Context) -> Result<(), Stopped> {
         }
         publish(context, credit.keys().copied().collect());
         let members = context.db.members().await?;
+        forget_returned(&mut silent, &members);
         let failed = members.iter().filter(|it| it.state == MemberState::Failed);
-        let failed = failed.map(|it| it.member.id).filter(|it| nodes.contains(it));
-        let unanswered = failed.filter(|it| credit.keys().all(|(_, (node, _))| node != it));
-        silent = unanswered.map(|it| (it, Silence::after_round(silent.get(&it), now))).collect();
+        let failed = failed.map(|it| it.member).filter(|it| nodes.contains(&it.id));
+        let unanswered = failed.filter(|it| credit.keys().all(|(_, (node, _))| *node != it.id));
+        let schedule = |node| Silence::after_round(silent.get(&node).map(|(_, it)| it), now);
+        silent = unanswered.map(|it| (it.id, (it, schedule(it.id)))).collect();
         if nodes.len() == silent.len() {
             // Probe again after the timeout even if no row has changed, because a new local endpoint may be able to
             // send probes.
-            let next = silent.values().map(|it| it.next_probe).min().unwrap_or(now + SILENT_PERIOD);
+            let next =
+                silent.values().map(|(_, it)| it.next_probe).min().unwrap_or(now + SILENT_PERIOD);
             timeout_at(next, changes.changed()).await.unwrap_or(Ok(())).map_err(|_| Stopped)?;
         } else {
-            sleep(PERIOD).await;
+            sleep_until(now + PERIOD).await;
+        }
+    }
+}
+
+/// The failed hosts on which no container answers, each with the identity under which it has failed.
+type SilentHosts = BTreeMap<NodeId, (netdb::Member, Silence)>;
+
+/// Ends the silence of the hosts that have returned, even if they have failed again. A host returns with a new identity.
+fn forget_returned(silent: &mut SilentHosts, members: &[MemberInfo]) {
+    for now in members {
+        let has_returned =
+            |(before, _): &(_, _)| now.state != MemberState::Failed || now.member != *before;
+        if silent.get(&now.member.id).is_some_and(has_returned) {
+            silent.remove(&now.member.id);
         }
     }
 }
@@ -229,5 +249,21 @@ mod tests {
             (Silence::after_round(Some(&first), now).next_probe - now).as_secs()
         };
         assert_eq!([0, 2, 20, 3600].map(period_after), [1, 1, 5, 30]);
+    }
+
+    #[test]
+    fn a_host_that_has_returned_is_probed_at_once_when_it_fails_again() {
+        let (id, generation) = (NodeId([1; 16]), netdb::Generation(1));
+        let failed =
+            netdb::Member { id, generation, revision: 0, addr: ([192, 0, 2, 1], 1).into() };
+        let stays_silent = |(state, revision)| {
+            let mut silent = [(id, (failed, Silence::after_round(None, Instant::now())))].into();
+            let member = netdb::Member { revision, ..failed };
+            let now = MemberInfo { member, name: None, state, rtt: None, conflict: false };
+            forget_returned(&mut silent, &[now]);
+            silent.contains_key(&id)
+        };
+        let cases = [(MemberState::Failed, 0), (MemberState::Suspect, 0), (MemberState::Failed, 1)];
+        assert_eq!(cases.map(stays_silent), [true, false, false]);
     }
 }
