@@ -39,6 +39,8 @@ const PYTHON_LINTERS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
 /// A required tool: its program name (or the absolute path of a required file), and the Debian package that provides
 /// it.
 type Tool = (&'static str, &'static str);
+/// The program of test images and virtual machines. They have no libraries, so it must be linked statically.
+const BUSYBOX: Tool = ("busybox", "busybox-static");
 /// The tools of the data plane's tests.
 const CLIENTS: [Tool; 14] = [
     ("ip", "iproute2"),
@@ -49,7 +51,7 @@ const CLIENTS: [Tool; 14] = [
     ("dnsmasq", "dnsmasq-base"),
     ("musl-gcc", "musl-tools"),
     ("curl", "curl"),
-    ("busybox", "busybox-static"),
+    BUSYBOX,
     ("haproxy", "haproxy"),
     ("iperf3", "iperf3"),
     ("nc", "netcat-openbsd"),
@@ -81,7 +83,7 @@ const ENGINES: [Tool; 15] = [
     ("curl", "curl"),
     ("iptables", "iptables"),
     ("nsenter", "util-linux"),
-    ("busybox", "busybox-static"),
+    BUSYBOX,
     ("tini", "tini"),
     ("dockerd", "docker.io"),
     ("docker-compose", "docker-compose"),
@@ -102,7 +104,7 @@ const DEBIAN: [Tool; 2] = [("/lib/systemd/systemd", "systemd"), ("unshare", "uti
 const MACHINE: [Tool; 6] = [
     ("wg-quick", "wireguard-tools"),
     ("qemu-system-x86_64", "qemu-system-x86"),
-    ("busybox", "busybox-static"),
+    BUSYBOX,
     ("cpio", "cpio"),
     ("modprobe", "kmod"),
     ("xz", "xz-utils"),
@@ -399,8 +401,14 @@ fn lacking(tools: &[Tool], path: &OsStr) -> Vec<Tool> {
     let system = SYSTEM_TOOLS.iter().map(PathBuf::from);
     let folders: Vec<PathBuf> = env::split_paths(path).chain(system).collect();
     // This check also finds tools given as an absolute path, because `join` returns such a path unchanged.
-    let has = |name: &str| folders.iter().any(|folder| folder.join(name).is_file());
-    tools.iter().filter(|(name, _)| !has(name)).copied().collect()
+    let find = |name| folders.iter().map(|folder| folder.join(name)).find(|file| file.is_file());
+    let has = |tool: Tool| find(tool.0).is_some_and(|file| tool != BUSYBOX || is_static(&file));
+    tools.iter().copied().filter(|tool| !has(*tool)).collect()
+}
+
+/// Whether a program runs without shared libraries. The `busybox` that Debian installs by default doesn't.
+fn is_static(program: &Path) -> bool {
+    !said(Command::new("ldd").arg(program)).is_some_and(|libraries| libraries.contains("=>"))
 }
 
 /// The packages of these tools, without duplicates.
@@ -441,6 +449,15 @@ mod tests {
         assert!(lacking.contains(&"curl"), "{lacking:?}");
         assert!(!lacking.contains(&"bind9-dnsutils"), "{lacking:?}");
         assert!(!lacking.contains(&"musl-tools"), "{lacking:?}");
+    }
+
+    #[test]
+    fn a_busybox_that_needs_shared_libraries_is_reported_as_missing() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["busybox", "curl"] {
+            std::os::unix::fs::symlink("/usr/bin/env", folder.path().join(name)).unwrap();
+        }
+        assert_eq!(lacking(&[BUSYBOX, ("curl", "curl")], folder.path().as_os_str()), [BUSYBOX]);
     }
 
     #[test]
