@@ -45,7 +45,8 @@ use crate::{
     networks::{self, Networks, scopes::Scopes},
     policies::Policies,
     runtime::{
-        config_file::ConfigFile, dns_sockets, fallbacks::Fallback, systemd, tasks, watchdog,
+        config_file::ConfigFile, dns_sockets, fallbacks::Fallback, handover::Claim, systemd, tasks,
+        watchdog,
     },
     services::Services,
     settings::{self, MetricsAddress, Resolved, Settings},
@@ -218,10 +219,12 @@ async fn start_components(
     config_file: ConfigFile,
     docker: Option<netnode_docker::Config>,
 ) -> Result<Context, Failure> {
+    let state_dir = &settings.state_dir;
+    let dns_claim = Claim::new(state_dir.join(StateEntry::DnsHandover));
+    let api_claim = Claim::new(state_dir.join(StateEntry::DockerHandover));
     // Ignore errors, because leftover temporary nftables tables affect no traffic, and a daemon without privileges
     // can't remove them.
     let _ = spawn_blocking(netnode_kernel::remove_temporary_tables).await;
-    let state_dir = &settings.state_dir;
     namespaces::recover(state_dir).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let founding = setup::load_founder_pools(settings)?;
@@ -249,12 +252,12 @@ async fn start_components(
     }
     let inventory = inventory.unwrap_or_default();
     endpoints.add_rules_for_docker_ports(inventory.clone());
-    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.clone());
+    let dns = Dns::start(db, &networks, &endpoints, settings, inventory.clone(), dns_claim);
     let dns =
         dns.map_err(|error| Failure::new(format!("failed to start the DNS server: {error}")))?;
-    let discovery = docker
-        .as_ref()
-        .map(|it| Discovery::start(db, publisher, (&networks, &endpoints), it, state_dir));
+    let discovery = docker.as_ref().map(|it| {
+        Discovery::start(db, publisher, (&networks, &endpoints), it, state_dir, api_claim)
+    });
     let discovery = OptionFuture::from(discovery).await.transpose().map_err(discovery_failure)?;
     let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
     let devices =

@@ -34,7 +34,12 @@ use netnode_docker::{
 use netnode_plan::records::NetworkId;
 use tokio::sync::watch;
 
-use crate::{cluster::StartError, endpoints::Endpoints, networks::Networks, runtime::tasks};
+use crate::{
+    cluster::StartError,
+    endpoints::Endpoints,
+    networks::Networks,
+    runtime::{handover::Claim, tasks},
+};
 pub(crate) use client::Client;
 pub(crate) use publisher::Publisher;
 pub(crate) use rows::{MAX_ROW_BYTES, TABLE};
@@ -76,12 +81,14 @@ impl Discovery {
         (networks, endpoints): (&Networks, &Endpoints),
         docker: &netnode_docker::Config,
         state_dir: &Path,
+        socket: Claim,
     ) -> Result<Self, StartError> {
-        let socket = ApiSocket::open(&docker.api, state_dir).map(Arc::new).map_err(|error| {
-            let why = format!("failed to open the socket {}: {error}", docker.api.display());
-            tracing::warn!("{why}");
-            why
-        });
+        let socket =
+            ApiSocket::open(&docker.api, state_dir, socket).map(Arc::new).map_err(|error| {
+                let why = format!("failed to open the socket {}: {error}", docker.api.display());
+                tracing::warn!("{why}");
+                why
+            });
         let (followers, oversized) = (watch::Sender::default(), publisher.oversized());
         let (sender, snapshot) = watch::channel(None);
         let channels = (docker.inventory.subscribe(), followers.clone(), sender);

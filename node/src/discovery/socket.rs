@@ -19,7 +19,11 @@ use std::{
 
 use crate::runtime::{
     state_dir::StateEntry,
-    {handover, state_file::remove_file, systemd},
+    {
+        handover::{self, Claim},
+        state_file::remove_file,
+        systemd,
+    },
 };
 
 /// The socket's file descriptor name in the systemd socket unit. If netnode opens the socket itself, it appends the
@@ -48,12 +52,12 @@ pub(crate) fn path_beside(control_socket: &Path) -> PathBuf {
 
 impl ApiSocket {
     /// Takes over the socket whose file is at `path`, or opens a new socket.
-    pub(super) fn open(path: &Path, state_dir: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, state_dir: &Path, claim: Claim) -> io::Result<Self> {
         let handover_file = state_dir.join(StateEntry::DockerHandover);
         let mut inherited = systemd::take_fds(|name| name.starts_with(FD_NAME));
         // If the previous process's socket can't be taken over, carry on without it. `doctor` then reports the
         // containers that still mount the old socket file.
-        inherited.extend(handover::take(&handover_file).unwrap_or_default());
+        inherited.extend(claim.take().unwrap_or_default());
         let file = fs::symlink_metadata(path).ok().filter(|it| it.file_type().is_socket());
         let found = file.and_then(|file| {
             let own = inherited.remove_entry(&format!("{FD_NAME}-{}", file.ino()));

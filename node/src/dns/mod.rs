@@ -51,7 +51,7 @@ use crate::{
     cluster::StartError,
     endpoints::Endpoints,
     networks::Networks,
-    runtime::tasks,
+    runtime::{handover::Claim, tasks},
     settings::{self, DEFAULT_DNS, Switch},
 };
 use follow::{LastInputs, UpdateTask};
@@ -131,6 +131,7 @@ impl Dns {
         endpoints: &Endpoints,
         settings: &settings::Settings,
         inventory: Inventory,
+        sockets: Claim,
     ) -> Result<Self, StartError> {
         let settings = Arc::new(Settings::from(settings));
         let store = Arc::new(NameStore::new(inventory));
@@ -149,6 +150,7 @@ impl Dns {
                 forwarder.clone(),
                 Worker::start().map_err(StartError::Worker)?,
                 status_tx,
+                sockets,
             ),
             hostname_changes: netnode_kernel::HostnameChanges::default(),
             hostnames: Hostnames(endpoints.sandboxes()),

@@ -42,7 +42,7 @@ use crate::{
     runtime::{
         dns_sockets,
         fallbacks::{self, Fallback},
-        handover::{self, SavedSockets},
+        handover::{self, Claim, SavedSockets},
         systemd, tasks,
     },
 };
@@ -204,11 +204,10 @@ impl Servers {
         forwarder: Forwarder,
         worker: Worker,
         status_tx: watch::Sender<ServerStatuses>,
+        claim: Claim,
     ) -> Self {
         let mut saved = dns_sockets::take_inherited();
-        saved.extend(
-            TAKE_SOCKETS.check(handover::take(&settings.handover_file)).unwrap_or_default(),
-        );
+        saved.extend(TAKE_SOCKETS.check(claim.take()).unwrap_or_default());
         Self {
             settings: Arc::clone(settings),
             store: Arc::clone(store),

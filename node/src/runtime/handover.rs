@@ -14,7 +14,7 @@ use std::{
         fd::{AsFd, BorrowedFd, OwnedFd},
         unix::{fs::MetadataExt, process::CommandExt},
     },
-    path::Path,
+    path::{Path, PathBuf},
     process::{self, Command, Stdio},
 };
 
@@ -31,7 +31,7 @@ use rustix::{
     },
 };
 
-use crate::runtime::state_dir::StateEntry;
+use crate::runtime::{state_dir::StateEntry, state_file::remove_file};
 
 /// Groups of sockets by name.
 pub(crate) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
@@ -39,7 +39,7 @@ pub(crate) type SavedSockets = BTreeMap<String, Vec<OwnedFd>>;
 /// Lifetime in seconds of the process that keeps the sockets open. DNS clients have timed out by then.
 const HOLDER_LIFETIME_S: &str = "10";
 /// The shell script of the holder process. It waits for `$0` seconds, or until the lock file `$1` no longer
-/// contains PID `$2`, and then gives the new netnode two seconds to take the sockets.
+/// contains PID `$2`, and then gives the new netnode two seconds to [claim](Claim) the sockets.
 ///
 /// Exiting early matters if the new netnode is a release without handover: it opens its own sockets, which
 /// receive no queries until the old sockets are closed.
@@ -92,30 +92,56 @@ fn send(to: &OwnedFd, sockets: &SavedSockets) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes over the sockets that the previous netnode saved. Returns none if the holder has exited.
-pub(crate) fn take(file: &Path) -> io::Result<SavedSockets> {
-    let Ok(text) = fs::read_to_string(file) else { return Ok(SavedSockets::new()) };
-    fs::remove_file(file)?;
+/// Keeps the sockets that the previous netnode saved open, even if their holder exits.
+///
+/// The holder exits two to three seconds after the state directory is locked, and a start can take longer on a busy
+/// host. A claim needs only two descriptors. It leaves the holder running, so a start that fails can be repeated.
+pub(crate) struct Claim {
+    file: PathBuf,
+    queue: io::Result<Option<Queue>>,
+}
+
+/// The socket on which the saved sockets are queued, and the pidfd of its holder.
+struct Queue {
+    from: File,
+    holder: OwnedFd,
+}
+
+impl Claim {
+    /// Claims the sockets that `file` records.
+    pub(crate) fn new(file: PathBuf) -> Self {
+        Self { queue: find_queue(&file), file }
+    }
+
+    /// Takes over the sockets, and ends their holder. Returns none if the holder had exited before the claim.
+    pub(crate) fn take(self) -> io::Result<SavedSockets> {
+        remove_file(&self.file)?;
+        let Some(Queue { from, holder }) = self.queue? else { return Ok(SavedSockets::new()) };
+        let saved = receive(&from)?;
+        match pidfd_send_signal(&holder, Signal::KILL) {
+            Ok(()) | Err(Errno::SRCH) => Ok(saved),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn find_queue(file: &Path) -> io::Result<Option<Queue>> {
+    let Ok(text) = fs::read_to_string(file) else { return Ok(None) };
     let mut words = text.split(' ').map(str::parse::<u64>);
     let (Some(Ok(process)), Some(Ok(inode))) = (words.next(), words.next()) else {
-        return Ok(SavedSockets::new());
+        return Ok(None);
     };
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
-    let Some(Ok(process)) = process.map(|id| pidfd_open(id, PidfdFlags::empty())) else {
-        return Ok(SavedSockets::new());
+    let Some(Ok(holder)) = process.map(|id| pidfd_open(id, PidfdFlags::empty())) else {
+        return Ok(None);
     };
-    let from = match pidfd_getfd(&process, 0, PidfdGetfdFlags::empty()) {
+    let from = match pidfd_getfd(&holder, 0, PidfdGetfdFlags::empty()) {
         // The process that holds the saved sockets is exiting, so there is nothing to take over.
-        Err(Errno::BADF | Errno::SRCH) => return Ok(SavedSockets::new()),
+        Err(Errno::BADF | Errno::SRCH) => return Ok(None),
         from => File::from(from?),
     };
     // Check the socket's inode, because the saved PID may belong to an unrelated process by now.
-    if from.metadata()?.ino() != inode {
-        return Ok(SavedSockets::new());
-    }
-    let saved = receive(&from)?;
-    pidfd_send_signal(&process, Signal::KILL)?;
-    Ok(saved)
+    Ok((from.metadata()?.ino() == inode).then_some(Queue { from, holder }))
 }
 
 /// Receives sockets until the queue is empty. Waiting for end of file would not work, because a concurrently
@@ -150,6 +176,20 @@ mod tests {
     };
 
     use super::*;
+
+    fn take(file: &Path) -> io::Result<SavedSockets> {
+        Claim::new(file.to_owned()).take()
+    }
+
+    #[test]
+    fn saved_sockets_survive_a_start_that_fails_after_claiming_them() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("sockets");
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        save(&file, &[("s".to_owned(), vec![socket.into()])].into()).unwrap();
+        drop(Claim::new(file.clone()));
+        assert_eq!(take(&file).unwrap().len(), 1);
+    }
 
     #[test]
     fn saved_sockets_are_closed_if_the_next_daemon_does_not_take_them() {

@@ -1,13 +1,17 @@
 //! DNS names as a container's own tools resolve them: the daemon has a DNS server inside of each sandbox.
 
 use std::{
-    fs,
+    fs::{self, File},
     io::IoSliceMut,
     mem::MaybeUninit,
     net::{TcpListener, UdpSocket},
-    os::{fd::OwnedFd, unix::net::UnixDatagram},
+    os::{
+        fd::OwnedFd,
+        unix::{fs::FileTypeExt, net::UnixDatagram},
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    thread,
     time::Duration,
 };
 
@@ -16,6 +20,7 @@ use netnode_api::{
     endpoints::{AttachEndpoint, ChangeBackend, Endpoint, EndpointState},
     services::CreateService,
 };
+use nix::{sys::stat::Mode, unistd::mkfifo};
 use rustix::{
     cmsg_space,
     net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg},
@@ -233,6 +238,31 @@ fn dns_queries_wait_while_netnode_restarts() {
     daemons[0].start();
     let expected = [&own, &other].map(|endpoint| addresses(endpoint)[0].to_string());
     assert_eq!(asking.map(said), expected);
+}
+
+#[test]
+fn dns_queries_wait_while_netnode_starts_slowly() {
+    let test = "dns_queries_wait_while_netnode_starts_slowly";
+    let Some((lab, mut daemons)) = site(test, 1) else { return };
+    let sandbox = lab.namespace("here");
+    let own = daemons[0].attach("web", "one", &sandbox);
+    daemons[0].stop();
+    let asking = ask_patiently(&sandbox, "one");
+    let holder = fs::read_to_string(daemons[0].state("sockets")).unwrap();
+    let held = format!("/proc/{}/fd/0", holder.split(' ').next().unwrap());
+    // The daemon reads this file early in its start, so a pipe in its place blocks the start.
+    let location = daemons[0].state("location");
+    fs::remove_file(&location).unwrap();
+    mkfifo(&location, Mode::S_IRWXU).unwrap();
+    let delay = thread::spawn(move || {
+        let _pipe = File::create(&location).unwrap();
+        fs::remove_file(&location).unwrap();
+        until("the holder of the sockets has exited", || fs::read_link(&held).is_err());
+    });
+    daemons[0].start();
+    assert!(!daemons[0].state("location").metadata().unwrap().file_type().is_fifo());
+    delay.join().unwrap();
+    assert_eq!(said(asking), addresses(&own)[0].to_string());
 }
 
 #[test]
