@@ -140,14 +140,14 @@ const OTHERS: [Break; 19] = [
     },
     Break {
         what: "shared names: a client gets another project's service while its own is stopped",
-        file: "node/plan/src/host/dns/claims.rs",
+        file: "node/plan/src/host/dns/shared_names.rs",
         rule: "any(|(_, it)| own.includes(it))",
         broken: "any(|(_, it)| own.includes(it) && has_backends(it))",
         shows: "shared-names",
     },
     Break {
         what: "shared names: an alias moves to other data while the oldest service is stopped",
-        file: "node/plan/src/host/dns/claims.rs",
+        file: "node/plan/src/host/dns/shared_names.rs",
         rule: "Kind::Alias => it.has_data ||",
         broken: "Kind::Alias =>",
         shows: "shared-names",

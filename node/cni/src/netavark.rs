@@ -2,8 +2,8 @@
 //! plugin is installed.
 
 mod caller;
-mod claims;
 mod network;
+mod network_use;
 mod options;
 
 use std::{
@@ -113,7 +113,7 @@ fn create(input: &[u8]) -> Result<Value, Failure> {
     wait_for_daemon(client.socket());
     let network = block_on(async {
         let network = client.create_network(&wanted).await?;
-        claims::claim(&client, &network).await?;
+        network_use::claim(&client, &network).await?;
         Ok(network)
     })?;
     let subnet = |subnet: &netnode_api::networks::Subnet| json!({ "subnet": subnet.subnet, "gateway": subnet.gateway });
@@ -149,7 +149,7 @@ fn setup(input: &[u8], netns: &str) -> Result<Value, Failure> {
         let attached = attachment.attach(&client).await?;
         // Record that Podman uses this network, so that Docker hosts don't remove it. An earlier release didn't record
         // that when the network was created. If this fails, the next container start tries again.
-        let _ = claims::claim(&client, &attached.network).await;
+        let _ = network_use::claim(&client, &attached.network).await;
         ensure_service(&client, &attached).await?;
         Ok(attached)
     }))?;

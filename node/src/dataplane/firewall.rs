@@ -5,7 +5,7 @@ use std::{io, net::SocketAddr};
 use netnode_kernel::{Freshness, test_firewalls};
 use netnode_plan::host::firewall::{
     Opening,
-    testing::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
+    probes::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
 };
 
 /// The hosts whose packets the firewall must accept.

@@ -14,7 +14,7 @@ use netnode_kernel::{
 };
 use netnode_plan::{
     host::{
-        firewall::testing::{Outcome, PacketKind, TestPacket, Transport},
+        firewall::probes::{Outcome, PacketKind, TestPacket, Transport},
         planner::Local,
     },
     records::{LinkName, Mac},

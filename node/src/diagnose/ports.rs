@@ -12,7 +12,7 @@ use netnode_plan::{
     host::{
         firewall::{
             DOCKER_GATEWAY_BRIDGE,
-            testing::{Dropper, LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket},
+            probes::{Dropper, LINK_PREFIX, Outcome, PacketKind, Peer, TestPacket},
         },
         planner::Local,
         publish::Published,

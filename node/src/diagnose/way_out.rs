@@ -12,7 +12,7 @@ use netnode_kernel::{
 use netnode_plan::{
     host::firewall::{
         Flow, Hook,
-        testing::{Dropper, LINK_PREFIX, Outcome, PacketKind},
+        probes::{Dropper, LINK_PREFIX, Outcome, PacketKind},
     },
     records::LinkName,
 };

@@ -8,7 +8,7 @@ use std::{
 use netdb::Name;
 use netnode_plan::{
     records::{Backend, BackendState, EndpointId, Health},
-    tables::claims::FindError,
+    tables::conflicts::FindError,
 };
 use tokio::time::sleep;
 

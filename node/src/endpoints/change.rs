@@ -12,7 +12,7 @@ use netnode_plan::{
         planner::{Local, State},
     },
     records::{Aliases, Backend, EndpointId, LinkName, PolicyLabels},
-    tables::claims::FindError,
+    tables::conflicts::FindError,
 };
 use netnode_runtime::tasks::spawn_blocking;
 

@@ -9,7 +9,7 @@ use netnode_plan::{
         bridge::bridge_name,
         firewall::{
             Egress,
-            testing::{ForwardingTests, Traffic},
+            probes::{ForwardingTests, Traffic},
         },
         planner::Local,
         routed::router_name,

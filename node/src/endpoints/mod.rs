@@ -72,7 +72,7 @@ use netnode_plan::{
         publish::Published,
     },
     records::{EndpointId, NetworkId, ServiceId},
-    tables::claims::{FindError, find_id},
+    tables::conflicts::{FindError, find_id},
 };
 use tokio::sync::watch;
 

@@ -6,7 +6,7 @@
 //! | `create` | turning a request into a network record |
 //! | `api` | converting a network to its API type |
 //! | `away` | the pinned addresses of hosts that are away |
-//! | `claims` | cluster-wide uniqueness of VNIs and subnets |
+//! | `reservations` | cluster-wide uniqueness of VNIs and subnets |
 //! | `pools` | the pools from which subnets are allocated by default |
 //! | `routes` | host routes that new subnets should avoid |
 //! | `local` | persisting host-local networks |
@@ -18,12 +18,12 @@
 
 pub(crate) mod api;
 mod away;
-mod claims;
 mod create;
 mod local;
 mod names_file;
 mod pools;
 mod renumber;
+mod reservations;
 mod routes;
 mod rules;
 pub(crate) mod scopes;
@@ -128,7 +128,9 @@ impl Networks {
             Tables::start(db, &ipam, pools.clone(), local.all(), names_file.load()).await?;
         let (local, catalog) = (Arc::new(Mutex::new(local)), &tables.catalog);
         let names = NameClaims::serve(db, NAME_CLAIMS_TOPIC, catalog.clone(), holder).await?;
-        let numbers = NameClaims::serve(db, claims::TOPIC, catalog.clone(), claims::holder).await?;
+        let numbers =
+            NameClaims::serve(db, reservations::TOPIC, catalog.clone(), reservations::holder)
+                .await?;
         let db = db.clone();
         let networks = Self {
             db,

@@ -8,7 +8,7 @@ use std::{
 
 use netnode_kernel::{Freshness, WireGuardLink, host_nets, test_firewalls, uplinks};
 use netnode_plan::{
-    host::firewall::testing::ForwardingTests,
+    host::firewall::probes::ForwardingTests,
     wireguard::{
         Announcement, DEFAULT_PORT, LINK, MAX_LOCAL, MAX_MTU, MIN_MTU, OVERHEAD, Options, RANGE,
         is_inside, is_public,

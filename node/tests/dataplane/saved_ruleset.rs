@@ -15,7 +15,7 @@ use netnode_api::{
 };
 
 use netnode_plan::{
-    host::firewall::testing::{PacketKind, TestPacket, Transport},
+    host::firewall::probes::{PacketKind, TestPacket, Transport},
     records::LinkName,
 };
 

@@ -28,9 +28,9 @@ use crate::{
     notes::{Note, record_attempt},
     services::{
         backends::join_services,
-        claims,
         copies::{self, CopyNames},
         endpoint::ContainerEndpoint,
+        shared_names,
     },
 };
 
@@ -103,7 +103,7 @@ impl Plugin {
         let Self { env, services, publisher, unhealthy, .. } = self;
         let mut synced = Ok(());
         if pending.needs_full_sync() {
-            synced = claims::add_missing_claims(env, spec, endpoints).await;
+            synced = shared_names::add_missing_claims(env, spec, endpoints).await;
         }
         let lacks_service = |it: &ContainerEndpoint| {
             !it.is_local && it.copy.is_none() && it.current_service(spec).is_none()
@@ -149,7 +149,7 @@ impl Plugin {
         }
         env.inventory.put(id, Some(info));
         let mut endpoints = endpoints(env, &container, has_data, copy.as_ref()).await?;
-        claims::collect(env, &container, &mut endpoints, pending.needs_full_sync()).await?;
+        shared_names::collect(env, &container, &mut endpoints, pending.needs_full_sync()).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
 

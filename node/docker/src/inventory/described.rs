@@ -21,10 +21,10 @@ use crate::{
     engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
     labels::{
-        claims::compose_names,
         names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
         policy::bypasses,
         ports,
+        shared_names::compose_names,
     },
 };
 

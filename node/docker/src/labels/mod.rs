@@ -1,7 +1,7 @@
 //! Interprets a container's labels and mounts. These modules do no I/O.
 
-pub(crate) mod claims;
 pub(crate) mod names;
 pub(crate) mod policy;
 pub(crate) mod ports;
+pub(crate) mod shared_names;
 pub(crate) mod volumes;

@@ -15,8 +15,8 @@ use crate::{
     env::Env,
     error::{Result, if_found},
     labels::{
-        claims::names_on,
         names::{self, Labels},
+        shared_names::names_on,
         volumes::{self, holds_data},
     },
 };

@@ -2,10 +2,10 @@
 
 pub(crate) mod backends;
 pub(crate) mod catalog;
-pub(crate) mod claims;
 pub(crate) mod copies;
 pub(crate) mod endpoint;
 pub(crate) mod publish;
+pub(crate) mod shared_names;
 pub(crate) mod starting;
 pub(crate) mod unhealthy;
 pub(crate) mod usage;

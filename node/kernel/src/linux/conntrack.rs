@@ -14,7 +14,7 @@ use netnode_plan::{
     host::{
         firewall::{
             Flow,
-            testing::{PacketKind, TestPacket, Transport},
+            probes::{PacketKind, TestPacket, Transport},
         },
         links::Netns,
     },

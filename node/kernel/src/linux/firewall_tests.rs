@@ -1,5 +1,5 @@
 //! Tests the host's firewalls with injected packets, and caches the outcomes. See
-//! [`netnode_plan::host::firewall::testing`].
+//! [`netnode_plan::host::firewall::probes`].
 //!
 //! All functions block. A test takes tens of milliseconds, and the firewall may log the packets that it
 //! drops.
@@ -15,7 +15,7 @@ use std::{
 use netnode_plan::{
     host::firewall::{
         next_generation,
-        testing::{Outcome, PacketKind, Peer, TestPacket, Transport},
+        probes::{Outcome, PacketKind, Peer, TestPacket, Transport},
     },
     records::Family,
 };

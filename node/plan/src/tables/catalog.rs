@@ -13,12 +13,12 @@ use ipnet::IpNet;
 use netdb_gossip_core::identity::Name;
 pub use netnode_values::Scope;
 
-pub use crate::tables::claims::FindError;
+pub use crate::tables::conflicts::FindError;
 use crate::{
     cow_map::CowMap,
     numbers::spaces::{FIRST_VNI, SpaceId},
     records::{Direction, GATEWAY, INGRESS, NetworkId, NetworkRecord, StoredRule, number_in},
-    tables::claims::{self, Claims, find_id, lower_case},
+    tables::conflicts::{self, Claims, find_id, lower_case},
 };
 
 /// A resource that only one network can hold.
@@ -36,7 +36,7 @@ pub enum Claim {
     Subnet(IpNet),
 }
 
-impl claims::Claim for Claim {
+impl conflicts::Claim for Claim {
     type Key = Self;
 
     fn place(&self) -> Self {
@@ -56,7 +56,7 @@ impl claims::Claim for Claim {
 }
 
 /// A name, VNI or subnet that a network can't use because an older network already has it.
-pub type Conflict = claims::Conflict<Claim, NetworkId>;
+pub type Conflict = conflicts::Conflict<Claim, NetworkId>;
 
 /// A network in the catalogue, with its conflicts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -311,7 +311,7 @@ impl Catalog {
     }
 
     /// Finds a network by name, or else by an ID prefix of at least
-    /// [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS).
+    /// [`MIN_ID_DIGITS`](crate::tables::conflicts::MIN_ID_DIGITS).
     ///
     /// # Errors
     /// No network matches, or the prefix is ambiguous.

@@ -7,7 +7,7 @@
 //! | `rows` | the decoder, and the records of each network |
 //! | `survivors` | the endpoints of failed nodes that stay in service |
 //! | `away` | the pinned addresses of hosts that are away |
-//! | `claims` | conflicts over names, ports and numbers |
+//! | `conflicts` | conflicts over names, ports and numbers |
 //! | `catalog` | all networks |
 //! | `services` | all services |
 //! | `backends` | backend lists, and the messages that exchange them |
@@ -21,7 +21,7 @@ pub mod away;
 pub mod backends;
 pub mod cache;
 pub mod catalog;
-pub mod claims;
+pub mod conflicts;
 pub mod external;
 mod holder;
 pub mod host_nets;

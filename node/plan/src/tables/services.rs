@@ -10,11 +10,11 @@ use core::{fmt, net::IpAddr};
 
 use netdb_gossip_core::identity::Name;
 
-pub use crate::tables::claims::FindError;
+pub use crate::tables::conflicts::FindError;
 use crate::{
     cow_map::CowMap,
     records::{Backend, NetworkId, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord},
-    tables::claims::{self, Claims, find_id, lower_case},
+    tables::conflicts::{self, Claims, find_id, lower_case},
 };
 
 /// A resource that only one service can hold.
@@ -40,7 +40,7 @@ pub enum Key {
     Ports(Protocol),
 }
 
-impl claims::Claim for Claim {
+impl conflicts::Claim for Claim {
     type Key = Key;
 
     fn place(&self) -> Key {
@@ -70,7 +70,7 @@ impl fmt::Display for Claim {
 }
 
 /// A name, virtual IP or port that a service can't use because an older service already has it.
-pub type Conflict = claims::Conflict<Claim, ServiceId>;
+pub type Conflict = conflicts::Conflict<Claim, ServiceId>;
 
 /// A service in the catalogue, with its conflicts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,7 +187,7 @@ impl Services {
     }
 
     /// Finds a service by name, or else by an ID prefix of at least
-    /// [`MIN_ID_DIGITS`](crate::tables::claims::MIN_ID_DIGITS).
+    /// [`MIN_ID_DIGITS`](crate::tables::conflicts::MIN_ID_DIGITS).
     ///
     /// # Errors
     /// No service matches, or the prefix is ambiguous.

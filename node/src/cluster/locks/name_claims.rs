@@ -12,7 +12,7 @@ use std::{
 };
 
 use netdb::{MemberState, Name, NetDb, ServeError, Stopped};
-use netnode_plan::tables::claims::lower_case;
+use netnode_plan::tables::conflicts::lower_case;
 use tokio::sync::watch;
 
 use crate::{

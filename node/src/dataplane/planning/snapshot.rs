@@ -11,7 +11,7 @@ use netnode_plan::{
     access::Zone,
     host::{
         desired::Desired,
-        firewall::testing::Blocked,
+        firewall::probes::Blocked,
         links::{Links, Netns},
         mesh::IngressPorts,
         planner::{Locals, MeshPorts, Planner, State},

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use netnode_api::doctor::Finding;
-use netnode_plan::host::firewall::testing::{Dropper, Tool};
+use netnode_plan::host::firewall::probes::{Dropper, Tool};
 
 use super::ReportedFinding;
 

@@ -15,7 +15,7 @@ use netnode_kernel::{
     Freshness, Neighbour, default_routes, neighbour, next_hop, peer_at, test_firewalls,
 };
 use netnode_plan::{
-    host::firewall::testing::{Outcome, PacketKind, Peer},
+    host::firewall::probes::{Outcome, PacketKind, Peer},
     records::Protocol,
 };
 use netnode_runtime::tasks::spawn_blocking;

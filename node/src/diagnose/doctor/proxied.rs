@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
-    host::firewall::{Hook, testing::Tool},
+    host::firewall::{Hook, probes::Tool},
     records::Protocol,
 };
 

@@ -16,7 +16,7 @@ use netnode_plan::{
     host::{
         firewall::{
             Bind, Hook,
-            testing::{Outcome, Peer, TestPacket, Tool},
+            probes::{Outcome, Peer, TestPacket, Tool},
         },
         lb::Idle,
         planner::Local,

@@ -8,7 +8,7 @@ use netnode_kernel::test_firewalls;
 use netnode_plan::{
     host::firewall::{
         Opening,
-        testing::{Blocked, ForwardingTests},
+        probes::{Blocked, ForwardingTests},
     },
     wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, PeerPath, Stage},
 };

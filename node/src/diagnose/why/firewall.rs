@@ -6,7 +6,7 @@ use netnode_plan::{
     host::{
         firewall::{
             DOCKER_GATEWAY_BRIDGE, Hook,
-            testing::{Dropper, Tool, Traffic},
+            probes::{Dropper, Tool, Traffic},
         },
         links::BRIDGE_PREFIX,
     },

@@ -10,7 +10,7 @@ use netnode_plan::{
     host::{
         firewall::{
             Bind,
-            testing::{Outcome, Peer},
+            probes::{Outcome, Peer},
         },
         publish::Published,
     },

@@ -21,7 +21,7 @@ use netnode_plan::{
         bridge::bridge_name,
         firewall::{
             Bind, Capability, DirectPort, Hook,
-            testing::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
+            probes::{Dropper, Outcome, PacketKind, Peer, TestPacket, Transport},
         },
         planner::Local,
         publish::Published,

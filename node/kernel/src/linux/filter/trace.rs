@@ -6,7 +6,7 @@ use netlink_packet_core::NLM_F_CREATE;
 use netnode_plan::{
     host::firewall::{
         Rule, Scope, TABLE,
-        testing::{
+        probes::{
             LegacyTables, MAX_PACKETS, Outcome, PacketKind, TEST_TABLE, TestPacket, TraceEvent,
             test_chains,
         },

@@ -5,7 +5,7 @@
 //! | `zone` | the names of one network, updated row by row |
 //! | `zones` | the zones of all networks that a node has joined |
 //! | `check` | validation of DNS names |
-//! | `claims` | the choice between services that have the same name or alias |
+//! | `shared_names` | the choice between services that have the same name or alias |
 //! | `contest` | a description of that choice for diagnostics |
 //! | `hostname` | a container's own host name |
 //! | `order` | the order in which a sandbox's networks are searched |
@@ -18,13 +18,13 @@
 //! answer from a deleted row, and never deny a name that exists.
 
 mod check;
-mod claims;
 mod contest;
 mod hostname;
 mod order;
 mod pins;
 mod search;
 mod shadowed;
+mod shared_names;
 #[cfg(test)]
 mod tests;
 mod view;
@@ -33,13 +33,13 @@ mod zones;
 
 use crate::records::Family;
 pub use check::{DnsNameError, check};
-pub use claims::{Client, Owner, TASKS_PREFIX, project_of};
 pub use contest::{Contender, Contest};
 pub use hostname::Hostname;
 pub use netnode_values::Verdict;
 pub use order::lookup_order;
 pub use search::{SearchList, Searches};
 pub use shadowed::{Shadowed, shadowed};
+pub use shared_names::{Client, Owner, TASKS_PREFIX, project_of};
 pub use view::{Answer, Seat, View};
 pub use zone::{OwnerStatus, Part, Zone};
 pub use zones::Zones;

@@ -2,7 +2,7 @@
 
 use alloc::{string::String, sync::Arc};
 
-use super::{Client, claims::Selection};
+use super::{Client, shared_names::Selection};
 use crate::{multi_map::MultiMap, tables::away::Pinned};
 
 /// The pins of one network, by each of their names.

@@ -9,7 +9,7 @@ use alloc::{
 
 use super::{
     Client,
-    claims::{ClaimIndex, Claims, Kind},
+    shared_names::{ClaimIndex, Claims, Kind},
 };
 use crate::{
     records::{NetworkId, ServiceId, ServiceRecord},

@@ -9,8 +9,8 @@ pub(super) use netnode_values::names::strip_domain;
 
 use super::{
     Client, Contender, Contest, Family, Part, Zone,
-    claims::{Claimant, TASKS_PREFIX},
     contest::has_rivals,
+    shared_names::{Claimant, TASKS_PREFIX},
     zone::Lookup,
 };
 

@@ -15,8 +15,8 @@ use netnode_values::{CONTAINER_NAMES_LABEL, DOCKER_LABEL};
 
 use super::{
     Client, Family,
-    claims::{ClaimIndex, Claimant, Kind, Selection, TASKS_PREFIX},
     pins::{PinIndex, SelectedPins},
+    shared_names::{ClaimIndex, Claimant, Kind, Selection, TASKS_PREFIX},
 };
 use crate::{
     multi_map::MultiMap,

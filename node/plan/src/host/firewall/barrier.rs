@@ -7,7 +7,7 @@ pub use netnode_fix::Opening;
 use netnode_fix::is_plain_word;
 use serde::{Deserialize, Serialize};
 
-use super::testing::Dropper;
+use super::probes::Dropper;
 
 /// Maximum number of firewalls in a message from another host.
 pub const MAX_BARRIERS: usize = 8;

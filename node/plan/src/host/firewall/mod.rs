@@ -14,7 +14,7 @@
 //! own rules. `nft` must therefore be able to parse every rule of the host that it prints, and no host chain may depend
 //! on an interface. The teardown of the data plane tests checks this.
 //!
-//! An accept in our table does not override a drop in another. [`testing`] detects such drops and suggests a
+//! An accept in our table does not override a drop in another. [`probes`] detects such drops and suggests a
 //! rule that allows the traffic. That rule is added automatically only for Docker (`engine.rs`).
 
 mod access_host;
@@ -47,11 +47,11 @@ mod others;
 mod outbound_only;
 mod port_ranges;
 mod ports;
+pub mod probes;
 mod render;
 mod replies;
 mod routed;
 mod table;
-pub mod testing;
 #[cfg(test)]
 mod tests;
 mod uplinks;

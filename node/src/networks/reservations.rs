@@ -6,7 +6,7 @@ use netnode_plan::{
     records::{NetworkId, NetworkRecord},
     tables::{
         catalog::{Catalog, Claim, Displaced, Scope, claimed_numbers},
-        claims::Claim as _,
+        conflicts::Claim as _,
     },
 };
 

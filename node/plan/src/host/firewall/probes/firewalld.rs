@@ -89,8 +89,8 @@ mod tests {
     use crate::{
         host::firewall::{
             Opening, Scope,
+            probes::{LegacyTables, Outcome, TEST_TABLE},
             render::FIRST,
-            testing::{LegacyTables, Outcome, TEST_TABLE},
         },
         records::Family,
     };

@@ -18,8 +18,8 @@ use crate::{
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     labels::{
-        claims::{claim_labels, replace_claim_labels},
         names::{Labels, ServiceSpec, allows_multi_host_volumes, service_spec},
+        shared_names::{claim_labels, replace_claim_labels},
     },
     notes::Note,
     services::{
