@@ -20,7 +20,7 @@ use crate::{
 /// The tests that need released programs.
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
-pub const LATEST_RELEASE: &str = "838be38c";
+pub const LATEST_RELEASE: &str = "e7588381";
 /// The commit of each release, latest first, and whether the cluster first switches to that release's highest
 /// protocol version.
 const RUNS: [(&str, bool); 7] = [
