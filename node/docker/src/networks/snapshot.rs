@@ -60,15 +60,15 @@ pub(super) async fn created_here(env: &Env, cluster: &Cluster) -> Result<BTreeSe
 }
 
 pub(super) async fn containers(env: &Env) -> Result<Vec<Container>> {
-    let describe = |it: ContainerSummary| Container {
-        project: compose_project(&it.labels).cloned(),
-        is_running: it.is_running(),
-        networks: it
-            .network_settings
-            .networks
-            .into_iter()
-            .flat_map(|(name, on)| [name, on.network_id])
-            .collect(),
+    let pending = env.state.reattachments();
+    let describe = |it: ContainerSummary| {
+        let (project, is_running) = (compose_project(&it.labels).cloned(), it.is_running());
+        let listed = it.network_settings.networks.into_iter();
+        let listed = listed.flat_map(|(name, on)| [name, on.network_id]);
+        // A container also needs the network to which it is about to be connected again.
+        let awaited = pending.iter().filter(|pending| pending.container == it.id);
+        let networks = listed.chain(awaited.map(|pending| pending.network.to_string())).collect();
+        Container { project, is_running, networks }
     };
     Ok(env.engine.containers().await?.into_iter().map(describe).collect())
 }

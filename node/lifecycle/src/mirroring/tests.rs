@@ -55,7 +55,6 @@ impl Host {
             created_here: &self.created_here,
             stored: &self.stored,
             creating: &self.creating,
-            awaited: &BTreeSet::new(),
             in_docker: &self.in_docker,
             former_bridges: &self.former_bridges,
             containers: Some(&self.containers),

@@ -163,7 +163,6 @@ impl Lab<'_> {
                 created_here: &created_here,
                 stored: &self.hosts[host].files.plugin,
                 creating: &BTreeSet::new(),
-                awaited: &BTreeSet::new(),
                 in_docker: &in_docker,
                 former_bridges: &BTreeSet::new(),
                 containers: Some(&self.hosts[host].docker.list_containers()),
