@@ -49,29 +49,13 @@ impl Cluster {
 
     /// Starts a cluster of one node.
     pub async fn found(binaries: Binaries, addresses: Addresses, flags: &[&str]) -> Result<Self> {
-        Self::found_at(binaries, Placement::Loopback(addresses), flags, &[]).await
-    }
-
-    /// Like [`Cluster::found`], with a specific protocol version.
-    pub async fn found_speaking(binaries: Binaries, flags: &[&str], version: u8) -> Result<Self> {
-        let places = Placement::Loopback(Addresses::apart());
-        Self::found_at(binaries, places, flags, &["--protocol", &version.to_string()]).await
+        Self::found_at(binaries, Placement::Loopback(addresses), flags).await
     }
 
     /// Starts a cluster with one node on each of these hosts, and waits until all nodes see each other.
     pub async fn on_hosts(binaries: Binaries, hosts: &[Host], flags: &[&str]) -> Result<Self> {
-        Self::on_hosts_with(binaries, hosts, flags, &[]).await
-    }
-
-    /// Like [`Cluster::on_hosts`], with options for `netnode init`.
-    pub async fn on_hosts_with(
-        binaries: Binaries,
-        hosts: &[Host],
-        flags: &[&str],
-        init: &[&str],
-    ) -> Result<Self> {
         let places = Placement::Hosts(hosts.to_vec().into());
-        let mut cluster = Self::found_at(binaries, places, flags, init).await?;
+        let mut cluster = Self::found_at(binaries, places, flags).await?;
         for _ in cluster.nodes.len()..hosts.len() {
             cluster.grow().await?;
         }
@@ -79,12 +63,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    async fn found_at(
-        binaries: Binaries,
-        places: Placement,
-        flags: &[&str],
-        init: &[&str],
-    ) -> Result<Self> {
+    async fn found_at(binaries: Binaries, places: Placement, flags: &[&str]) -> Result<Self> {
         let mut cluster = Self {
             nodes: Vec::new(),
             binaries,
@@ -94,7 +73,7 @@ impl Cluster {
             directory: NodeDirectory::new().context("making a directory for the nodes")?,
         };
         let mut first = cluster.prepare()?;
-        cluster.token = first.init_with(init).await?;
+        cluster.token = first.init().await?;
         first.start().await?;
         cluster.nodes.push(first);
         Ok(cluster)

@@ -158,12 +158,7 @@ impl Node {
 
     /// Founds a cluster; returns its join token.
     pub async fn init(&self) -> Result<String> {
-        self.init_with(&[]).await
-    }
-
-    /// Like [`Node::init`], with options for `netnode init`.
-    pub async fn init_with(&self, options: &[&str]) -> Result<String> {
-        let ended = self.netnode(&[&["init"], options].concat()).await?.succeeded()?;
+        let ended = self.netnode(&["init"]).await?.succeeded()?;
         Ok(ended.stdout.trim().to_owned())
     }
 

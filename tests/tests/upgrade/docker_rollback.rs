@@ -1,8 +1,6 @@
 //! Tests that the released programs read the Docker state of release 0.4.0 after the current programs have used and
 //! changed that state.
 
-use std::process::Command;
-
 use tokio::runtime::Runtime;
 
 use crate::{
@@ -11,14 +9,12 @@ use crate::{
     stored::docker::{APPLIED_RULE, ArchivedCluster, KEPT_RULE, LIVE_RULE},
 };
 
-/// The major and minor version of the release that wrote the archive.
-const ARCHIVED_VERSION: [u32; 2] = [0, 4];
 const ADDED_RULE: &str = "blog_default any any:443";
 
 #[test]
 fn docker_state_and_rule_changes_survive_a_rollback() {
     let test = "docker_state_and_rule_changes_survive_a_rollback";
-    let Some(Releases { released, current }) = releases_since_archive(test) else { return };
+    let Some(Releases { released, current }) = releases(test) else { return };
     Runtime::new().unwrap().block_on(async {
         let mut cluster = ArchivedCluster::start(&current).await;
         cluster.check(&[LIVE_RULE, KEPT_RULE]).await;
@@ -46,7 +42,7 @@ fn docker_state_and_rule_changes_survive_a_rollback() {
 #[test]
 fn a_kept_rule_that_was_applied_or_removed_stays_so_after_a_rollback() {
     let test = "a_kept_rule_that_was_applied_or_removed_stays_so_after_a_rollback";
-    let Some(Releases { released, current }) = releases_since_archive(test) else { return };
+    let Some(Releases { released, current }) = releases(test) else { return };
     Runtime::new().unwrap().block_on(async {
         let mut cluster = ArchivedCluster::start(&current).await;
         cluster.recreate_wiki().await;
@@ -64,14 +60,4 @@ fn a_kept_rule_that_was_applied_or_removed_stays_so_after_a_rollback() {
         cluster.recreate_wiki().await;
         cluster.wait_rules(&[LIVE_RULE]).await;
     });
-}
-
-/// Like [`releases`], but also returns `None` for a release that is older than the archive, and so can't read it.
-fn releases_since_archive(test: &str) -> Option<Releases> {
-    let both = releases(test)?;
-    let output = Command::new(&both.released.netnode).arg("--version").output().unwrap();
-    let output = String::from_utf8(output.stdout).unwrap();
-    let mut numbers = output.split([' ', '.']).skip(1).map(|it| it.parse::<u32>().unwrap());
-    let version = [numbers.next().unwrap(), numbers.next().unwrap()];
-    (version >= ARCHIVED_VERSION).then_some(both)
 }

@@ -5,7 +5,6 @@ use std::{
     collections::BTreeMap,
     fmt,
     net::{Ipv4Addr, SocketAddr},
-    ops::Range,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -30,8 +29,6 @@ pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of one request. It must allow for a TCP retransmission after one second, because upgrading a host
 /// recreates the tunnel that carries traffic to published ports, which drops packets for a few milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a busy host may take to update its packet filter after receiving a row.
-const APPLY_TIME: Duration = Duration::from_secs(1);
 /// The number of keys that each writer cycles through. One write in `WRITES_PER_DELETE` is a delete.
 const KEYS: u64 = 20;
 const WRITES_PER_DELETE: u64 = 7;
@@ -48,8 +45,6 @@ pub(crate) struct Load {
     inside: Vec<web::Load>,
     outside: Vec<web::Load>,
     lasting: Vec<JoinHandle<Count>>,
-    /// The periods in which the routing mesh may refuse new connections.
-    mesh_gaps: Vec<Range<Instant>>,
 }
 
 /// The expected final rows of one writer.
@@ -104,15 +99,8 @@ impl Load {
             inside: site.clients.iter().map(|client| ask(client, by_vip)).collect(),
             outside: (0..HOSTS).map(|place| ask(outside, site.by_host(place)[0])).collect(),
             lasting: site.lasting().into_iter().map(talk).collect(),
-            mesh_gaps: Vec::new(),
             stop,
         }
-    }
-
-    /// Tolerates refused connections to published ports, from `since` until `APPLY_TIME` from now, by when the hosts
-    /// have applied their current rows.
-    pub(crate) fn allow_mesh_refusals(&mut self, since: Instant) {
-        self.mesh_gaps.push(since..Instant::now() + APPLY_TIME);
     }
 
     /// Stops the load, and checks that no acknowledged row is lost and no deleted row has reappeared.
@@ -122,8 +110,8 @@ impl Load {
             let all = all.into_iter().map(|counting| counting.join().unwrap());
             all.fold(Count::default(), Count::and)
         });
-        let inside = count_requests(self.inside, &[]);
-        let outside = count_requests(self.outside, &self.mesh_gaps);
+        let inside = count_requests(self.inside);
+        let outside = count_requests(self.outside);
         let (mut owned, mut shared) = (BTreeMap::new(), BTreeMap::new());
         for writer in self.writers {
             let written = writer.join().unwrap();
@@ -193,16 +181,11 @@ impl fmt::Display for Count {
     }
 }
 
-/// Stops the clients and counts their requests, except those that were refused during one of the `gaps`.
-fn count_requests(clients: Vec<web::Load>, gaps: &[Range<Instant>]) -> Count {
+/// Stops the clients and counts their requests.
+fn count_requests(clients: Vec<web::Load>) -> Count {
     let mut count = Count::default();
     for asked in clients.into_iter().flat_map(|client| client.end().unwrap()) {
-        let is_refused = asked.answer.as_ref().is_err_and(|why| why.contains("refused"));
-        if is_refused && gaps.iter().any(|gap| gap.contains(&asked.at)) {
-            println!("The routing mesh refused a connection during a rollback.");
-        } else {
-            count.took(asked.answer.map(drop), Duration::ZERO);
-        }
+        count.took(asked.answer.map(drop), Duration::ZERO);
     }
     count
 }

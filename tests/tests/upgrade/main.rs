@@ -1,5 +1,5 @@
-//! Tests mixed releases: a cluster of a released version is upgraded host by host while containers use it. A long run
-//! also rolls it back, and upgrades it again.
+//! Tests mixed releases: a cluster of the latest release is upgraded host by host while containers use it, and is then
+//! rolled back. A long run upgrades it again.
 //!
 //! `cargo xtask test --lane upgrade` finds or builds the released programs, and passes their directory in
 //! `$NETDB_RELEASED`.
@@ -12,18 +12,15 @@
 )]
 #![cfg(target_os = "linux")]
 
-mod attach;
 mod docker_rollback;
-mod features;
 mod load;
-mod port_ranges;
 mod site;
 mod stored;
 mod streams;
 mod uses;
 mod versions;
 
-use std::{env, path::Path, time::Instant};
+use std::{env, path::Path};
 
 use netdb_tests::{
     binaries::Binaries, effort::few_or_many, namespaces::set_apart, skips::left_out,
@@ -37,12 +34,6 @@ use crate::{
 
 /// The environment variable with the directory of the released netnode and netdbctl.
 const RELEASED: &str = "NETDB_RELEASED";
-/// If this environment variable is set, the cluster first switches to the highest protocol version that the released
-/// programs support.
-const FINISHED: &str = "NETDB_RELEASED_FINISHED";
-/// The first protocol version whose releases support the routing mesh's ingress ports. A host that is downgraded to an
-/// older release closes these ports when it starts, possibly before the other hosts have stopped using them.
-const INGRESS_PORTS_SINCE: u8 = 4;
 
 #[test]
 fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
@@ -51,17 +42,12 @@ fn a_cluster_survives_a_rolling_upgrade_and_rollback() {
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         let mut site = Site::new(both).await;
-        if env::var_os(FINISHED).is_some() {
-            versions::finish_released(&mut site).await;
-        }
-        let same = replace_all(&mut site, 1, "restarted as they are", false).await;
-        let rounds = [("upgraded", true), ("taken back", false), ("upgraded again", true)];
-        // A short test run makes only the first round of upgrades, because each round takes more than a minute.
-        for (round, (what, is_new)) in (2..).zip(rounds).take(few_or_many(1, rounds.len())) {
+        let rounds = [("upgraded", true), ("rolled back", false), ("upgraded again", true)];
+        // A short test run omits the last round, because each round takes more than a minute.
+        for (round, (what, is_new)) in (1..).zip(rounds).take(few_or_many(2, rounds.len())) {
             let outcome = replace_all(&mut site, round, what, is_new).await;
-            assert!(outcome.failed() <= same.failed(), "{outcome:?}\nbeside {same:?}");
+            assert_eq!(outcome.failed(), 0, "{outcome:?}");
         }
-        versions::finish(&mut site).await;
     });
 }
 
@@ -83,13 +69,9 @@ fn releases(test: &str) -> Option<Releases> {
 
 /// Switches the hosts to one release in turn, under load.
 async fn replace_all(site: &mut Site, round: usize, what: &str, is_new: bool) -> Outcome {
-    let mut load = Load::start(site);
+    let load = Load::start(site);
     for place in 0..HOSTS {
-        let (started, is_rollback) = (Instant::now(), site.is_new[place] && !is_new);
         site.replace(place, is_new).await;
-        if is_rollback && site.protocol.1 < INGRESS_PORTS_SINCE {
-            load.allow_mesh_refusals(started);
-        }
         versions::check(site).await;
         // Run everyday operations between this host and the next host to be switched. Except in the last step, that
         // host still runs the other release.

@@ -10,7 +10,7 @@ use netdb_tests::{
     agreement::wait_agreed,
     binaries::Binaries,
     cluster::Cluster,
-    endpoints::{addresses, create_overlay_with},
+    endpoints::{addresses, create_overlay_with, plug},
     hosts::Hosts,
     node::Node,
     rows::{EventLog, Table},
@@ -21,11 +21,11 @@ use netdb_tests::{
 use netnode_api::{
     endpoints::{AttachEndpoint, EndpointState},
     networks::CreateNetwork,
-    rows::{RowQuery, WatchEvent},
+    rows::RowQuery,
     services::{CreateService, PublishedPort},
 };
 
-use crate::{attach::plug, streams};
+use crate::streams;
 
 pub(crate) const HOSTS: usize = 5;
 /// The overlay network of the containers, and the service on it.
@@ -44,15 +44,11 @@ const OWN_PORT: u16 = 9090;
 const NODE_PORT: u16 = 7117;
 /// The name of the gossip scope (a group of nodes that replicate tables) that holds the test's own tables.
 pub(crate) const SCOPE: &str = "app";
-/// Tables that the released programs don't write. Their rows appear when a host is upgraded, and disappear when it is
-/// downgraded.
-const NEW_TABLES: [&str; 3] = ["features", "ingress-ports", "ingress-hosts"];
 /// The table whose rows never change during the test.
 const STATIC_TABLE: &str = "still";
 const STATIC_ROWS: usize = 10;
-/// Disables the address quarantine, because version 2d38d57 delays republishing its endpoints by 5 s for each removed
-/// network that has a quarantined address.
-pub(crate) const FLAGS: &[&str] = &["--key-retire-after", "1s", "--address-rest", "0s"];
+/// Lets key rotations finish quickly.
+const FLAGS: &[&str] = &["--key-retire-after", "1s"];
 
 /// The binaries of both releases.
 pub(crate) struct Releases {
@@ -68,13 +64,6 @@ pub(crate) struct Site {
     pub(crate) releases: Releases,
     /// Which of its hosts have the current release.
     pub(crate) is_new: [bool; HOSTS],
-    /// For each host, the number of bytes at the start of its log that the fault check skips, because they were already
-    /// checked or are expected to contain faults.
-    pub(crate) excused: [usize; HOSTS],
-    /// Log lines that contain this text are expected on any host, and don't count as faults.
-    pub(crate) expected_fault: Option<String>,
-    /// The protocol version that the cluster uses, and the highest version that the released programs support.
-    pub(crate) protocol: (u8, u8),
     /// One client container per host.
     pub(crate) clients: Vec<PathBuf>,
     /// The addresses of the server containers that back the service, in order.
@@ -133,23 +122,8 @@ impl Site {
         backends.sort_unstable();
         let known = cluster.nodes[0].client().networks().await.unwrap();
         let networks = known.into_iter().filter(|n| n.driver == "overlay").map(|n| n.id).collect();
-        let (is_new, excused) = ([false; HOSTS], [0; HOSTS]);
-        // The first release has no protocol versioning, so this request fails there. Assume version 1 in that case.
-        let told = cluster.nodes[0].client().upgrade().await;
-        let protocol = told.map_or((1, 1), |told| (told.protocol, told.speaks));
-        let site = Self {
-            cluster,
-            hosts,
-            releases,
-            is_new,
-            excused,
-            expected_fault: None,
-            protocol,
-            clients,
-            backends,
-            vip,
-            networks,
-        };
+        let is_new = [false; HOSTS];
+        let site = Self { cluster, hosts, releases, is_new, clients, backends, vip, networks };
         for table in still() {
             for node in &site.cluster.nodes {
                 table.load(node.client(), rows_of(node)).await.unwrap();
@@ -211,7 +185,6 @@ impl Site {
             }
         }
         let binaries = self.binaries(is_new);
-        let changes = self.is_new[place] != is_new;
         let node = &mut self.cluster.nodes[place];
         node.set_binaries(binaries);
         // A package upgrade replaces both programs before it restarts the daemon, so the replaced netdbctl must work
@@ -221,9 +194,8 @@ impl Site {
             node.netdbctl(&words).await.unwrap().succeeded().unwrap();
         }
         node.terminate().await.unwrap();
-        self.check_log(place);
-        let node = &mut self.cluster.nodes[place];
-        (self.is_new[place], self.excused[place]) = (is_new, node.log().len());
+        check_log(node);
+        self.is_new[place] = is_new;
         let status = node.start().await.unwrap();
         let node = &self.cluster.nodes[place];
         // `Owner` rows must be republished by their owner after a restart.
@@ -247,8 +219,7 @@ impl Site {
             }
         }
         for (name, query, log) in logs {
-            let mut told = log.events().unwrap();
-            told.retain(|(_, event)| !(changes && is_of_new(event)));
+            let told = log.events().unwrap();
             assert!(told.is_empty(), "{name} saw {told:?} of {query:?}");
         }
     }
@@ -260,28 +231,10 @@ impl Site {
         for scope in self.networks.iter().map(String::as_str).chain([SCOPE]) {
             wait_agreed(&nodes, scope).await.unwrap();
         }
-        for (place, node) in nodes.into_iter().enumerate() {
+        for node in nodes {
             until_ready(node).await;
-            self.check_log(place);
+            check_log(node);
         }
-    }
-
-    /// Checks that a host has logged no unexpected fault. Neither restarts nor mixed releases may cause faults between
-    /// healthy hosts.
-    fn check_log(&self, place: usize) {
-        let node = &self.cluster.nodes[place];
-        let log = node.log();
-        // Ignore a known bug: released versions run a self-check 15 s after starting, and log that a firewall blocks a
-        // peer if that peer happens to be restarting.
-        let wordings = ["can't be reached by TCP port", "cannot be reached on TCP port"];
-        let is_known_bug =
-            |line: &str| !self.is_new[place] && wordings.iter().any(|it| line.contains(it));
-        let is_expected =
-            |line: &str| self.expected_fault.as_ref().is_some_and(|it| line.contains(it));
-        let lines = log[self.excused[place]..].lines().filter(|line| !is_expected(line));
-        let faults: Vec<_> =
-            lines.filter(|line| line.contains("cause=") && !is_known_bug(line)).collect();
-        assert!(faults.is_empty(), "{} logged faults:\n{}", node.name(), faults.join("\n"));
     }
 
     fn others(&self, place: usize) -> impl Iterator<Item = &Node> {
@@ -302,14 +255,11 @@ async fn create_network(cluster: &Cluster) {
     create_overlay_with(&cluster.nodes, NETWORK, options).await.unwrap();
 }
 
-/// Whether an event concerns a table that the released programs don't write.
-fn is_of_new(event: &WatchEvent) -> bool {
-    match event {
-        WatchEvent::Created { row }
-        | WatchEvent::Updated { row, .. }
-        | WatchEvent::Deleted { row, .. } => NEW_TABLES.contains(&row.table.as_str()),
-        WatchEvent::Snapshot | WatchEvent::End => false,
-    }
+/// Checks that a host has logged no fault. Neither restarts nor mixed releases may cause faults between healthy hosts.
+fn check_log(node: &Node) {
+    let log = node.log();
+    let faults: Vec<_> = log.lines().filter(|line| line.contains("cause=")).collect();
+    assert!(faults.is_empty(), "{} logged faults:\n{}", node.name(), faults.join("\n"));
 }
 
 fn still() -> [Table<'static>; 2] {

@@ -87,6 +87,14 @@ fn state_written_by_release_838be38c_loads_completely() {
     );
 }
 
+#[test]
+fn state_written_by_release_e7588381_loads_completely() {
+    opens_whole(
+        "state_written_by_release_e7588381_loads_completely",
+        include_bytes!("state-e7588381.tar.gz"),
+    );
+}
+
 fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
         return left_out(test, &why);

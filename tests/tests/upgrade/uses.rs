@@ -5,17 +5,14 @@ use std::{net::Ipv4Addr, path::PathBuf, time::Duration};
 use anyhow::ensure;
 use netdb_tests::{
     dns::Asker,
-    endpoints::{addresses, create_overlay, move_here},
+    endpoints::{addresses, create_overlay, move_here, plug},
     node::Node,
     ping::answers,
     wait::{until, until_in},
 };
 use netnode_api::{endpoints::AttachEndpoint, keys::Rotation, services::CreateService};
 
-use crate::{
-    attach::plug,
-    site::{FIXED_PREFIX, HOSTS, NETWORK, SERVICE, Site, v4},
-};
+use crate::site::{FIXED_PREFIX, HOSTS, NETWORK, SERVICE, Site, v4};
 
 /// Bytes of payload of a ping.
 const PAYLOAD: usize = 56;
@@ -36,7 +33,6 @@ pub(crate) async fn all(site: &Site, one: usize, other: usize, round: usize) {
         assert_eq!(detail.silent, [], "{}", node.name());
         let backends = node.client().service(SERVICE).await.unwrap().backends;
         assert_eq!(backends.map(|all| all.len()), Some(HOSTS), "{}", node.name());
-        // Use a unique name, because version 2d38d57 keeps a name reserved briefly after its network is removed.
         let name = format!("job-{round}-{one}-{}", node.name());
         create_overlay(std::slice::from_ref(node), &name).await.unwrap();
         known(site, &name).await;
@@ -63,11 +59,7 @@ pub(crate) async fn joins(site: &Site) {
         until("it knows the networks", async || Ok(node.client().network(NETWORK).await?))
             .await
             .unwrap();
-        // Start containers only if the joining host runs the new release. Release 2d38d57 can miss the end of its
-        // initial sync, and then allocates no address.
-        if is_new {
-            on_nodes(site, NETWORK, [&node, by]).await;
-        }
+        on_nodes(site, NETWORK, [&node, by]).await;
         let epoch = by.client().keys().await.unwrap().keys[0].epoch;
         node.client().leave().await.unwrap();
         node.wait_end().await.unwrap();
@@ -103,8 +95,7 @@ async fn moves(site: &Site, [from, to]: [usize; 2], round: usize) {
     let name = format!("moves-{}", old.name());
     let [before, after] = ["before", "after"].map(|when| format!("{name}-{when}"));
     let [before, after] = [before, after].map(|name| site.hosts.namespaces.make(&name).unwrap());
-    // Use an address that no container has had before, because with release 2d38d57 peers keep the MAC address of the
-    // previous container in their caches.
+    // Use a new address for each move, because a released address is quarantined.
     let address = format!("{FIXED_PREFIX}.{}", round * 40 + from * HOSTS + to);
     let wanted = AttachEndpoint {
         network: NETWORK.into(),

@@ -88,20 +88,13 @@ const PACKAGE_MANAGER_DIRS: [&str; 8] = [
     "root/.rpmdb/",
 ];
 const CONFIG: &str = "/etc/netnode/netnode.toml";
-/// The commit of the last release with version 0.1.0.
-const RELEASE_0_1: &str = "220cd37";
-/// A script that recreates the package of release 0.1.0 as `$OUT/old.deb`, from the current package and the programs in
-/// `$OLD`. In that release, the configuration file was a dpkg conffile, and there was no read-only Docker socket.
+/// A script that recreates the package of the latest release as `$OUT/old.deb`, from the current package and the programs
+/// in `$OLD`. Its version sorts just below the current version, which stays the same until the next release.
 const OLD_PACKAGE_SCRIPT: &str = r#"cd "$OUT"
 umask 022
 dpkg-deb --raw-extract "$PACKAGE" old
 cp "$OLD/netnode" "$OLD/netdbctl" old/usr/bin
-rm old/usr/lib/systemd/system/netnode-docker.*
-sed -i /^Sockets=/d old/usr/lib/systemd/system/netnode.service
-mkdir -p old/etc/netnode
-NETNODE_CONFIG=/dev/null "$OLD/netnode" config template > old/etc/netnode/netnode.toml
-echo /etc/netnode/netnode.toml > old/DEBIAN/conffiles
-sed -i 's/^Version: .*/Version: 0.1.0/' old/DEBIAN/control
+sed -i 's/^Version: .*/&~old/' old/DEBIAN/control
 dpkg-deb -Znone --build old"#;
 
 /// The package manager's commands for one package format. `list`, `install` and `reinstall` take the path of a package
@@ -159,7 +152,7 @@ fn run(shell: &Shell) -> Result<Verdict> {
 
     let mut repack = Command::new("sh");
     repack.args(["-euc", OLD_PACKAGE_SCRIPT]).env("PACKAGE", &package).env("OUT", out);
-    shell.run(repack.env("OLD", upgrade::released(shell, RELEASE_0_1)?))?;
+    shell.run(repack.env("OLD", upgrade::released(shell, upgrade::LATEST_RELEASE)?))?;
     try_package(&package, Some(&out.join("old.deb")))?;
     let runtime = tokio::runtime::Runtime::new().context("starting a runtime")?;
     runtime.block_on(roll_back(&package, &out.join("old.deb")))?;
@@ -180,13 +173,11 @@ async fn roll_back(package: &Path, old: &Path) -> Result<()> {
     let debian = Debian::boot().await?;
     fs::copy(package, debian.path("/run/new.deb"))?;
     fs::copy(old, debian.path("/run/OLD_PACKAGE.deb"))?;
-    debian.run("apt install /run/new.deb && netnode init --protocol 1")?;
+    debian.run("apt install /run/new.deb && netnode init")?;
     let config = edit_config(&debian)?;
     debian.run(&format!("cd /run && {command} --yes"))?;
     ensure!(debian.run(&format!("cat {CONFIG}"))? == config, "the rollback changed {CONFIG}");
     until("the old release runs", async || debian.run("netdbctl status")).await?;
-    let socket = debian.run("! systemctl is-active netnode-docker.socket");
-    socket.context("the rollback left the read-only Docker socket running")?;
     println!("rolled back to {}", debian.run("netnode --version")?.trim());
     Ok(())
 }
@@ -239,8 +230,7 @@ async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
         debian.command(REQUEST_SCRIPT).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
     let answered = async || debian.run("grep ^a /run/answer && rm /run/answer");
     until("a container finds the other one", answered).await?;
-    let has_socket = debian.run(MOUNT_SOCKET_SCRIPT).is_ok();
-    ensure!(has_socket || old.is_some(), "the read-only Docker socket is missing");
+    debian.run(MOUNT_SOCKET_SCRIPT).context("the read-only Docker socket is missing")?;
     let process = "systemctl show --property MainPID netnode";
     let before = debian.run(process)?;
     let old_version = debian.run("netnode --version")?;
@@ -256,9 +246,6 @@ async fn try_out(package: &Path, old: Option<&Path>) -> Result<()> {
     ensure!(lost.is_empty(), "lost in the upgrade: {}", String::from_utf8_lossy(&lost));
     let version = debian.run("netnode --version")?;
     println!("upgraded {} to {}, and no request was lost", old_version.trim(), version.trim());
-    if !has_socket {
-        debian.run(MOUNT_SOCKET_SCRIPT)?;
-    }
     debian.run(USE_SOCKET_SCRIPT).context("a mount of the read-only Docker socket broke")?;
     let told = debian.run(CNI_SCRIPT)?;
     ensure!(told.contains(r#""name":"eth0""#), "the plugin of container runtimes: {told}");

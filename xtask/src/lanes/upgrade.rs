@@ -1,5 +1,4 @@
-//! The lane that upgrades a cluster of a released version host by host: the latest release in CI, and all releases in a
-//! long run, which also downgrades them again.
+//! The lane that upgrades a cluster of the latest release host by host, and rolls it back.
 
 use std::{
     env, fs,
@@ -21,62 +20,29 @@ use crate::{
 const TESTS: &str = "binary(upgrade) - test(/^stored::/)";
 /// The commit of the latest release.
 pub const LATEST_RELEASE: &str = "e7588381";
-/// The commit of each release, latest first, and whether the cluster first switches to that release's highest
-/// protocol version.
-const RUNS: [(&str, bool); 7] = [
-    (LATEST_RELEASE, false),
-    ("6393c241", false),
-    ("9c27499b", false),
-    ("220cd37", false),
-    ("ede4904", false),
-    ("ede4904", true),
-    ("2d38d57", false),
-];
 /// The environment variable that passes a directory with netnode and netdbctl to the test. If it is already
-/// set, the lane tests that directory instead of the releases.
+/// set, the lane tests that directory instead of the latest release.
 const NAMED: &str = "NETDB_RELEASED";
-/// The environment variable that makes the test switch to the release's highest protocol version.
-const FINISHED_ENV: &str = "NETDB_RELEASED_FINISHED";
 /// The default location of the release archives, next to the repository.
 const RELEASES_DIR: &str = "../shared/releases";
 
 pub(crate) const LANE: Lane = Lane {
     name: "upgrade",
     size: Size::Ci,
-    about: "a cluster of the latest release is upgraded host by host, in use; a long run tries each release, and downgrades too",
+    about: "a cluster of the latest release is upgraded host by host, in use, and rolled back",
     inputs: &[inputs::PROGRAMS, inputs::UPGRADE_TESTS],
-    // The time limit includes the builds of the released versions.
-    limit: Duration::from_mins(90),
+    // The time limit includes the build of the released version.
+    limit: Duration::from_mins(45),
     run: |shell| {
         if let Err(why) = tools::namespaces(shell) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
         tools::clients(shell);
-        let test = || -> Result<Command> {
-            let mut test = nextest::command(shell, TESTS)?;
-            test.arg("--success-output=immediate");
-            Ok(test)
-        };
-        if env::var_os(NAMED).is_some() {
-            let mut test = test()?;
-            use_latest_release(shell, &mut test)?;
-            shell.run(&mut test)?;
-            return Ok(Verdict::Passed);
+        let mut test = nextest::command(shell, TESTS)?;
+        if let Err(why) = use_latest_release(shell, &mut test) {
+            return Ok(Verdict::Skipped(format!("{why:#}")));
         }
-        for (commit, is_finished) in
-            RUNS.into_iter().take(if shell.long() { RUNS.len() } else { 1 })
-        {
-            let folder = match released(shell, commit) {
-                Ok(folder) => folder,
-                Err(why) => return Ok(Verdict::Skipped(lacking(commit, &why))),
-            };
-            println!(
-                "from version {commit}{}",
-                if is_finished { ", at its last protocol" } else { "" }
-            );
-            shell
-                .run(test()?.env(NAMED, folder).envs(is_finished.then_some((FINISHED_ENV, "1"))))?;
-        }
+        shell.run(test.arg("--success-output=immediate"))?;
         Ok(Verdict::Passed)
     },
 };
