@@ -63,9 +63,6 @@ pub(crate) struct Options {
     /// Run only these stages, separated by commas [default: all, idle only without loss]
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     only: Vec<Stage>,
-    /// Protocol version of the real processes [default: the latest]
-    #[arg(long, value_name = "N")]
-    protocol: Option<u8>,
     /// Skip the simulator
     #[arg(long)]
     only_real: bool,
@@ -174,7 +171,6 @@ fn again(
     command.args(["bench", "cluster", "--nodes", &nodes, "--loss", &loss]);
     let place = if apart { ISOLATED_ARG } else { "here" };
     command.args(options.only.iter().flat_map(|stage| ["--only".to_owned(), stage.name()]));
-    command.args(options.protocol.map(|version| format!("--protocol={version}")));
     command.arg("--programs").arg(options.programs.directory());
     command.arg("--inside").arg(file).args([&seconds, place]);
     Shell::new("bench", Instant::now() + budget, false).aside().run(&mut command)?;
@@ -200,8 +196,7 @@ fn inside(options: &Options, file: &Path, budget: Duration, apart: bool) -> Resu
 async fn measure(options: &Options, loss: u8, apart: bool, end: Instant) -> Result<Measured> {
     let wire = if apart { Some(Wire::up().await?) } else { None };
     let binaries = options.programs.binaries()?;
-    let testbed =
-        Testbed::start(usize::from(options.nodes), binaries, wire, options.protocol).await?;
+    let testbed = Testbed::start(usize::from(options.nodes), binaries, wire).await?;
     stages::run(testbed, &stages::chosen(&options.only, loss), loss, end).await
 }
 

@@ -111,10 +111,8 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
             samples.push(time_connection(client, server)?);
         }
     }
-    // Release 0.2.0 doesn't record denied or learned connections, so skip those measurements for it.
-    let (has_records, mut learning) =
-        (testbed.node(0)?.client().denials(None).await.is_ok(), Vec::new());
-    for _ in (0..rounds).filter(|_| has_records) {
+    let mut learning = Vec::new();
+    for _ in 0..rounds {
         let ((client, server), mut times) = (&pairs[0], Vec::new());
         for duration_s in [LIMIT.as_secs(), 0] {
             networks[0].learn(duration_s).await?;
@@ -140,11 +138,7 @@ async fn measure(testbed: &Testbed, rounds: u16) -> Result<Vec<Line>> {
         }
     }
     eprintln!("records of denied and learned connections");
-    let records = if has_records {
-        measure_records(&networks, &pairs[1], &learning).await?
-    } else {
-        Vec::new()
-    };
+    let records = measure_records(&networks, &pairs[1], &learning).await?;
     let time = |what, samples: &[f64]| Line::new(what, Unit::Microseconds, samples);
     let compare = |[plain, restricted]: &[Vec<f64>; 2], by: fn((&f64, &f64)) -> f64| {
         restricted.iter().zip(plain).map(by).collect::<Vec<_>>()

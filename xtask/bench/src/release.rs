@@ -1,6 +1,6 @@
 //! `bench release`: compares the shipped build of the working tree with a release.
 //!
-//! The two builds take turns, so that other load on the machine affects both. Each uses its default protocol version.
+//! The two builds take turns, so that other load on the machine affects both.
 
 use std::{collections::BTreeMap, process::ExitCode};
 

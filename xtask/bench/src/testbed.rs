@@ -59,13 +59,9 @@ impl Testbed {
         count: usize,
         binaries: Binaries,
         wire: Option<Wire>,
-        protocol: Option<u8>,
     ) -> Result<Self> {
         let began = Instant::now();
-        let mut cluster = match protocol {
-            Some(version) => Cluster::found_speaking(binaries, FLAGS, version).await?,
-            None => Cluster::found(binaries, Addresses::apart(), FLAGS).await?,
-        };
+        let mut cluster = Cluster::found(binaries, Addresses::apart(), FLAGS).await?;
         while cluster.nodes.len() < count {
             cluster.grow().await?;
         }
