@@ -18,10 +18,8 @@ use std::{
 };
 
 use netdb_tests::namespaces::{Namespaces, by_hand, inside, set_apart};
-use netnode::{
-    drivers::reconcile::{Comparer, Report},
-    kernel::Linux,
-};
+use netnode::dataplane::reconcile::{Comparer, Report};
+use netnode_kernel::Linux;
 use netnode_plan::{
     cow_map::CowMap,
     host::{

@@ -12,15 +12,13 @@ use std::{
 };
 
 use netdb_tests::{beside::beside, blocking::use_fast_detection, progress::Progress};
-use netnode::{
-    drivers::reconcile::{Comparer, reconcile},
-    kernel::Kernel,
-};
+use netnode::dataplane::reconcile::{Comparer, reconcile};
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeBackend, Endpoint},
     networks::CreateNetwork,
     services::{CreateService, UpdateService},
 };
+use netnode_kernel::Kernel;
 use netnode_plan::{
     cow_map::CowMap,
     host::{

@@ -42,7 +42,7 @@ fn traffic_over_the_bandwidth_limit_is_dropped() {
     let test = "traffic_over_the_bandwidth_limit_is_dropped";
     let Some(lab) = Lab::new(test, 1) else { return };
     if !filters_frames(&lab) {
-        return netdb_tests::skips::left_out(test, &netnode::kernel::EGRESS.to_string());
+        return netdb_tests::skips::left_out(test, &netnode_kernel::EGRESS.to_string());
     }
     let daemons = cluster(&lab, 1);
     let (daemon, free) = (&daemons[0], lab.namespace("free"));

@@ -9,7 +9,7 @@ use std::{
 };
 
 use netdb_tests::wait::WAIT_TIMEOUT;
-use netnode::kernel::{Kernel, Namespace, connect_to_resolver, open_dns_sockets};
+use netnode_kernel::{Kernel, Namespace, connect_to_resolver, open_dns_sockets};
 use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, socket,
 };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use netdb_tests::skips;
-use netnode::kernel::Kernel;
+use netnode_kernel::Kernel;
 use netnode_plan::{
     cow_map::CowMap,
     host::{

@@ -4,8 +4,8 @@
 use std::{net::IpAddr, path::Path};
 
 use netdb_tests::skips;
-use netnode::kernel::has_ipsec;
 use netnode_api::{endpoints::Endpoint, networks::CreateNetwork};
+use netnode_kernel::has_ipsec;
 use netnode_plan::records::Family;
 
 use crate::{

@@ -19,13 +19,11 @@ use netdb_tests::{
     namespaces::{self, Namespaces, set_apart},
     skips,
 };
-use netnode::{
-    drivers::{
-        reconcile::{Report, reconcile},
-        reconciler::RETRY,
-    },
-    kernel::{Kernel, Linux},
+use netnode::dataplane::{
+    reconcile::{Report, reconcile},
+    reconciler::RETRY,
 };
+use netnode_kernel::{Kernel, Linux};
 use netnode_plan::{
     cow_map::CowMap,
     host::{

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use netnode::kernel::Kernel;
+use netnode_kernel::Kernel;
 use netnode_plan::{
     host::{
         links::{Mark, Netns},

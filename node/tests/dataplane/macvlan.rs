@@ -4,8 +4,8 @@ use std::{path::Path, process::Command};
 
 use netdb_gossip_core::identity::Name;
 use netdb_tests::skips;
-use netnode::kernel::{EGRESS, has_ipsec, has_v6, missing_features};
 use netnode_api::networks::CreateNetwork;
+use netnode_kernel::{EGRESS, has_ipsec, has_v6, missing_features};
 use netnode_plan::{
     cow_map::CowMap,
     host::{

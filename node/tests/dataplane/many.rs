@@ -7,7 +7,8 @@ use std::{
     time::Instant,
 };
 
-use netnode::{drivers::reconcile::Comparer, kernel::Kernel};
+use netnode::dataplane::reconcile::Comparer;
+use netnode_kernel::Kernel;
 use netnode_plan::{
     host::{
         desired::Desired,

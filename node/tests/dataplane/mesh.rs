@@ -5,7 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use netnode::{drivers::reconcile::reconcile, kernel::has_v6};
+use netnode::dataplane::reconcile::reconcile;
+use netnode_kernel::has_v6;
 use netnode_plan::{
     host::{
         desired::Desired,

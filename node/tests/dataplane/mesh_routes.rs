@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use netnode::kernel::has_v6;
+use netnode_kernel::has_v6;
 use netnode_plan::{
     host::{
         desired::Desired,

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use netnode::kernel::Kernel;
+use netnode_kernel::Kernel;
 use netnode_plan::{
     host::{
         links::Netns,

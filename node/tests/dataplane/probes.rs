@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use netnode::kernel::holders;
+use netnode_kernel::holders;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::lab::{Lab, by_hand, inside, link};

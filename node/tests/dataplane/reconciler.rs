@@ -11,10 +11,8 @@ use std::{
     time::Duration,
 };
 
-use netnode::{
-    drivers::reconciler::{self, DesiredSender, REPAIR_DELAY},
-    kernel::Linux,
-};
+use netnode::dataplane::reconciler::{self, DesiredSender, REPAIR_DELAY};
+use netnode_kernel::Linux;
 use netnode_plan::host::desired::Desired;
 use tokio::{
     runtime::{Builder, Runtime},

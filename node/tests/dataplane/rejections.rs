@@ -6,11 +6,11 @@ use std::{
 };
 
 use netdb_tests::skips::left_to_vm;
-use netnode::kernel::supports;
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, EndpointState},
     policies::{ChangeRules, EndpointPolicy},
 };
+use netnode_kernel::supports;
 use netnode_plan::host::firewall::Capability;
 
 use crate::{

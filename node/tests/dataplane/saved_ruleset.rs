@@ -6,13 +6,13 @@ use std::{
     process::{Command, Output},
 };
 
-use netnode::kernel::{SentCounter, TestTable};
 use netnode_api::{
     doctor::Cause,
     endpoints::AttachEndpoint,
     policies::EndpointPolicy,
     services::{CreateService, PublishedPort},
 };
+use netnode_kernel::{SentCounter, TestTable};
 
 use netnode_plan::{
     host::firewall::probes::{PacketKind, TestPacket, Transport},

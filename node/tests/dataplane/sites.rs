@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use netdb_tests::skips;
-use netnode::kernel::has_ipsec;
+use netnode_kernel::has_ipsec;
 use netnode_plan::records::Family;
 
 use crate::{

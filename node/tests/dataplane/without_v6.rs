@@ -2,8 +2,8 @@
 //! reason.
 
 use netdb_tests::skips;
-use netnode::kernel::has_v6;
 use netnode_api::{endpoints::AttachEndpoint, networks::CreateNetwork};
+use netnode_kernel::has_v6;
 
 use crate::{
     daemon::{Daemon, addresses, members, until_known},
