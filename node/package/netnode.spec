@@ -56,9 +56,7 @@ if [ "$1" -eq 0 ]; then
 fi
 
 %postun
-# The socket's unit file is gone after a removal, and after a rollback to a release before 0.3.0.
-if [ -d /run/systemd/system ] && [ ! -e /usr/lib/systemd/system/netnode-docker.socket ]; then
-	systemctl stop netnode-docker.socket 2>/dev/null || true
+if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
 	systemctl daemon-reload || true
 fi
 
