@@ -255,7 +255,7 @@ function problems() {
   const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
   add(clashing, 'service', 'A conflict affects', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
   add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
-  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped, is unreachable from this host, or is an older release' }] });
+  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped or is unreachable from this host' }] });
   return all;
 }
 

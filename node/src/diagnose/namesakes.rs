@@ -53,8 +53,7 @@ async fn explain(
             "two networks are named {INGRESS}, and published ports do not work between hosts that use different ones"
         );
         let advice = format!(
-            "Hosts switch to the older network within 30 seconds unless they run an older release. If the fault \
-             persists, run {remove} and upgrade the hosts that it lists"
+            "Hosts switch to the older network within 30 seconds. If the fault persists, run {remove}"
         );
         return Ok(Namesakes { name, is_fault: true, fault: split(what, advice) });
     }

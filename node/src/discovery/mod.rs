@@ -126,7 +126,7 @@ pub(crate) fn cluster_network(listing: &Listing, name: &str) -> Option<NetworkId
 }
 
 /// Returns the cluster networks that are watched by a local container through the read-only Docker socket.
-pub(crate) fn read_networks(listing: &Listing) -> BTreeSet<NetworkId> {
+fn read_networks(listing: &Listing) -> BTreeSet<NetworkId> {
     let names = listing.readers().flat_map(|(_, reader)| listing.networks_read_by(reader));
     names.filter_map(|name| cluster_network(listing, name)).collect()
 }

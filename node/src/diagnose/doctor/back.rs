@@ -67,7 +67,6 @@ pub(super) async fn test_inbound(db: &NetDb, members: &[MemberInfo]) -> Option<S
     let others = members.iter().filter(|info| info.member.id != db.id());
     let mut failed = Vec::new();
     for info in others.filter(|info| info.state == MemberState::Alive).take(MAX_TESTERS) {
-        // Older releases do not serve this topic.
         match db.ask(info.member.id, TOPIC, Vec::new()).await.as_deref() {
             Ok([1]) => return None,
             Ok([0]) => failed.push(host_name(info)),

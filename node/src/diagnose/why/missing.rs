@@ -225,11 +225,7 @@ pub(super) async fn explain_paused(cluster: &Cluster, all: &[&Container]) -> Vec
 
 async fn check_paused(cluster: &Cluster, container: &Container) -> Option<Step> {
     let key = container.endpoint.key.as_ref().filter(|_| container.endpoint.handed_over)?;
-    let found = match docker_container(cluster, container.node, key).await {
-        // Releases up to 0.3.0 can't look up a key.
-        None => docker_container(cluster, container.node, &container.endpoint.name).await,
-        found => found,
-    };
+    let found = docker_container(cluster, container.node, key).await;
     let name = found.filter(|it| it.is_paused && container.belongs_to(it))?.name;
     let detail = format!("{name} on {} is paused", cluster.host(container.node));
     let step = Reason::NotRunning.fail("backends", detail);

@@ -37,8 +37,7 @@ pub(crate) enum RemoteCheck {
     /// Run all checks for a container or published port on the receiving host.
     Explain(WhyRequest),
     /// List the listening sockets in an endpoint's container. If `probed` is set, instead check the server's side of
-    /// that test connection. Both requests share one variant for compatibility: release 0.2.0 ignores an unknown field,
-    /// but doesn't respond to an unknown variant.
+    /// that test connection.
     Listeners {
         endpoint: String,
         protocol: Protocol,
@@ -69,7 +68,7 @@ pub(crate) struct Probed {
 /// The reason why a host returned no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RemoteError {
-    /// The host runs an older release, or is busy.
+    /// The host is starting or busy.
     Refused,
     Unreachable,
 }
@@ -79,8 +78,8 @@ impl RemoteError {
     pub(super) fn step(self, check: &str, host: &str) -> Step {
         match self {
             Self::Refused => Reason::NotChecked
-                .fail(check, format!("{host} runs an older release of netnode, or is busy"))
-                .with_advice("Try again, or upgrade netnode on that host."),
+                .fail(check, format!("{host} is starting or busy"))
+                .with_advice("Try again."),
             Self::Unreachable => {
                 Reason::HostDown.fail(check, format!("{host} is not responding")).with_advice(
                     "Check that the host is switched on and that netnode is running on it.",

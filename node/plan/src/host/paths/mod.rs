@@ -107,11 +107,11 @@ struct ReportRequest {
     sizes: Vec<u16>,
 }
 
-/// A peer's response that lists which test packets it received, and which of its firewalls blocks the others. The
-/// encoded response continues with an [`End`], which earlier releases ignore.
+/// A peer's response that lists which test packets it received. The encoded response continues with an [`End`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Report {
     arrived: Arrived,
+    /// Always `None`. The encoding is positional, so the field stays until the protocol version changes.
     barrier: Option<Barrier>,
 }
 
@@ -538,21 +538,13 @@ impl Paths {
     pub fn answer(&mut self, from: NodeId, question: &[u8], end: &End) -> Vec<u8> {
         let Ok(question) = records::decode::<ReportRequest>(question) else { return Vec::new() };
         let arrived = self.peer_test_arrivals(from, question.nonce).clone();
-        records::encode_with(&Report { arrived, barrier: end.barriers.first().cloned() }, end)
+        records::encode_with(&Report { arrived, barrier: None }, end)
     }
 
     /// Handles a peer's report of which test packets it received. `answer` is `None` if the peer didn't respond.
     pub fn handle_answer(&mut self, now: Time, path: Path, answer: Option<&[u8]>) {
         let answer = answer.and_then(|bytes| records::decode_with::<Report, End>(bytes).ok());
-        let answer = answer.map(|(Report { arrived, barrier }, end)| {
-            (
-                arrived,
-                end.unwrap_or_else(|| End {
-                    barriers: barrier.into_iter().collect(),
-                    ..End::default()
-                }),
-            )
-        });
+        let answer = answer.and_then(|(report, end)| Some((report.arrived, end?)));
         let Some(tested) = self.tested.get_mut(&path) else { return };
         let Some(running) = tested.running.as_mut().filter(|running| running.report_requested)
         else {

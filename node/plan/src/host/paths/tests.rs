@@ -302,8 +302,6 @@ fn path_fault_message_gives_the_cause_and_the_fix() {
         "traffic to host b over IPsec (IP protocol 50) is blocked by ufw on host b; on that host, run \
          `netdbctl doctor`"
     );
-    let unsure = End { is_guess: true, ..behind(&[Barrier::Ufw]) };
-    assert!(describe([silent, None], &plain, &unsure, &open).contains("either by ufw"));
     assert!(describe([silent, None], &plain, &open, &open).contains("between the hosts"));
     assert_eq!(describe([None, None], &plain, &open, &open), "");
     let [here, there] = [4789, 4799].map(|port| End { port: Some(port), ..End::default() });
