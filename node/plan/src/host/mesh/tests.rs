@@ -284,14 +284,14 @@ fn a_published_port_range_keeps_its_numbers_between_nodes_and_displaces_ingress_
 }
 
 #[test]
-fn a_published_port_range_is_balanced_by_client_address_across_nodes_that_support_ranges() {
+fn a_published_port_range_is_balanced_by_client_address_across_nodes_that_announce_it() {
     let (services, backends) = (with_range(), Backends::new(&["172.18.0.2/16", "172.18.0.3/16"]));
     let entrances = choose(&services, &backends.own(), &IngressPorts::new());
     let rows = rows(&services, &backends.own(), &entrances);
     let endpoints = [endpoint(1), endpoint(2), endpoint(3)];
     let peers = (1..).zip(&endpoints).map(|(n, at)| (node(n), peer(at, 2, OwnerState::Alive)));
     let mut peers: BTreeMap<NodeId, Peer<'_>> = peers.collect();
-    // The third node runs an earlier release.
+    // The third node has not announced the range.
     peers.get_mut(&node(2)).unwrap().announced =
         rows.announced.iter().map(|(id, row)| (*id, row)).collect();
     let mesh = settle(node(1), &services, &backends.own(), &peers, &BTreeSet::new(), &entrances);

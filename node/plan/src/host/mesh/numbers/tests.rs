@@ -12,10 +12,10 @@ use proptest::{collection::vec as many, prelude::*};
 use super::*;
 use crate::{
     host::{
-        firewall::{Backs, Bind, Front},
+        firewall::{Bind, Front},
         mesh::{Mesh, Peer, Rows, rows, settle},
     },
-    records::{Backend, EndpointRecord, Mac, NetworkId, ServiceMode},
+    records::{Backend, EndpointRecord, Mac, NetworkId, PublishMode, ServiceMode, ServiceRecord},
 };
 
 const NODES: u8 = 3;
@@ -56,8 +56,6 @@ fn service(n: u8, created_us: u64, ports: Ports) -> ServiceRecord {
 /// A simulated mesh host that runs backends for some of the services.
 struct Host {
     n: u8,
-    /// Whether the host runs an earlier release, which forwards only to published ports.
-    is_earlier: bool,
     backends: Vec<(u8, Backend, [IpNet; 2])>,
     endpoint: EndpointRecord,
     entrances: IngressPorts,
@@ -65,7 +63,7 @@ struct Host {
 }
 
 impl Host {
-    fn new(n: u8, is_earlier: bool, serves: &[u8]) -> Self {
+    fn new(n: u8, serves: &[u8]) -> Self {
         let net = |text: String| text.parse::<IpNet>().unwrap();
         let backend = |of: &u8| {
             let at = [format!("172.18.{n}.{of}/24"), format!("fd12:{n}::{of}/64")].map(net);
@@ -85,7 +83,7 @@ impl Host {
         };
         let backends = serves.iter().map(backend).collect();
         let (entrances, rows) = (IngressPorts::new(), Rows::default());
-        Self { n, is_earlier, backends, endpoint, entrances, rows }
+        Self { n, backends, endpoint, entrances, rows }
     }
 
     fn own(&self) -> Vec<Own<'_>> {
@@ -96,10 +94,7 @@ impl Host {
     /// Updates the rows that the host publishes.
     fn say(&mut self, services: &Services) {
         let entrances = choose(services, &self.own(), &self.entrances);
-        let mut said = rows(services, &self.own(), &entrances);
-        if self.is_earlier {
-            said = Rows { shares: super::super::shares(services, &self.own()), ..Rows::default() };
-        }
+        let said = rows(services, &self.own(), &entrances);
         (self.entrances, self.rows) = (entrances, said);
     }
 
@@ -114,33 +109,7 @@ impl Host {
     fn settle(&self, services: &Services, hosts: &[Self]) -> Mesh {
         let peers = hosts.iter().map(|host| (node(host.n), host.peer())).collect();
         let own = self.own();
-        let mut mesh =
-            settle(node(self.n), services, &own, &peers, &BTreeSet::new(), &self.entrances);
-        if self.is_earlier {
-            // Imitate an earlier release, which has no ingress ports, and forwards each published port number to the
-            // last service that uses it.
-            let addresses = || self.endpoint.addresses.iter().map(IpNet::addr);
-            let is_own = |front: &Front| addresses().any(|at| front.bind == Bind::Address(at));
-            mesh.published.retain(|front, _| !is_own(front));
-            for (id, _, port) in open(services) {
-                let enabled_backends = self.backends.iter().filter(|(of, ..)| *of == id.0[0]);
-                let to = enabled_backends.flat_map(|(_, _, at)| at.iter().map(IpNet::addr));
-                let to: Vec<_> = to.map(|at| SocketAddr::new(at, port.target)).collect();
-                for at in addresses() {
-                    let mut backs = Backs::default();
-                    for to in to.iter().filter(|to| to.is_ipv4() == at.is_ipv4()) {
-                        match to {
-                            SocketAddr::V4(to) => backs.v4.push(*to),
-                            SocketAddr::V6(to) => backs.v6.push(*to),
-                        }
-                    }
-                    let (bind, protocol) = (Bind::Address(at), port.protocol);
-                    let front = Front { bind, protocol, port: port.published, count: 1 };
-                    mesh.published.insert(front, backs);
-                }
-            }
-        }
-        mesh
+        settle(node(self.n), services, &own, &peers, &BTreeSet::new(), &self.entrances)
     }
 }
 
@@ -184,15 +153,15 @@ fn ports() -> impl Strategy<Value = Vec<Ports>> {
     many(many((0..BINDS.len(), 80_u16..82, 8000_u16..8002), 0..4), 4)
 }
 
-fn hosts() -> impl Strategy<Value = Vec<(bool, BTreeSet<u8>)>> {
+fn hosts() -> impl Strategy<Value = Vec<BTreeSet<u8>>> {
     let serves = proptest::collection::btree_set(1_u8..5, 0..4);
-    many((proptest::bool::weighted(0.3), serves), usize::from(NODES))
+    many(serves, usize::from(NODES))
 }
 
-fn cluster(hosts: &[(bool, BTreeSet<u8>)], services: &Services) -> Vec<Host> {
-    let host = |(n, (is_earlier, serves)): (u8, &(bool, BTreeSet<u8>))| {
+fn cluster(hosts: &[BTreeSet<u8>], services: &Services) -> Vec<Host> {
+    let host = |(n, serves): (u8, &BTreeSet<u8>)| {
         let serves: Vec<u8> = serves.iter().copied().collect();
-        let mut host = Host::new(n, *is_earlier, &serves);
+        let mut host = Host::new(n, &serves);
         host.say(services);
         host
     };
@@ -200,7 +169,7 @@ fn cluster(hosts: &[(bool, BTreeSet<u8>)], services: &Services) -> Vec<Host> {
 }
 
 proptest! {
-    /// A connection must reach only the service that published the port, even if some hosts run an earlier release.
+    /// A connection must reach only the service that published the port.
     #[test]
     fn mesh_connections_reach_only_the_published_service(ports in ports(), hosts in hosts()) {
         let services = all_services(&ports);
@@ -209,18 +178,13 @@ proptest! {
         for (service, _, port) in open(&services) {
             let own = (service.0[0], port.target);
             let serves = |host: &Host| host.backends.iter().any(|(of, ..)| *of == own.0);
-            let is_served = hosts.iter().any(|host| !host.is_earlier && serves(host));
-            for (host, mesh) in hosts.iter().zip(&meshes) {
-                if host.is_earlier {
-                    // An earlier release forwards to the published port of each host that advertises a
-                    // weight.
-                    let others = hosts.iter().filter(|other| !other.is_earlier && other.n != host.n);
-                    for other in others.filter(|other| other.rows.shares.contains_key(&service)) {
-                        let to = SocketAddr::new([10, 255, 0, other.n].into(), port.published);
-                        prop_assert!(reached(&meshes, to).iter().all(|(of, _)| *of == own.0));
-                    }
-                    continue;
-                }
+            let is_served = hosts.iter().any(serves);
+            // A peer falls back to the published port of each host that advertises a weight.
+            for host in hosts.iter().filter(|host| host.rows.shares.contains_key(&service)) {
+                let to = SocketAddr::new([10, 255, 0, host.n].into(), port.published);
+                prop_assert!(reached(&meshes, to).iter().all(|(of, _)| *of == own.0));
+            }
+            for mesh in &meshes {
                 for v4 in [true, false] {
                     let first = first(mesh, &port, v4);
                     let is_open = port.bind.is_none_or(|bind| bind.is_ipv4() == v4);
@@ -241,12 +205,9 @@ proptest! {
         before in ports(), now in ports(), there in hosts(), then in hosts(),
     ) {
         let [before, now] = [before, now].map(|ports| all_services(&ports));
-        let all = |hosts: Vec<(bool, BTreeSet<u8>)>| {
-            hosts.into_iter().map(|(_, serves)| (false, serves)).collect::<Vec<_>>()
-        };
-        let old = cluster(&all(there), &before);
+        let old = cluster(&there, &before);
         let late: Vec<Mesh> = old.iter().map(|host| host.settle(&before, &old)).collect();
-        let mut new = cluster(&all(then), &now);
+        let mut new = cluster(&then, &now);
         for (host, old) in new.iter_mut().zip(&old) {
             host.entrances.clone_from(&old.entrances);
             host.say(&now);
@@ -268,7 +229,7 @@ proptest! {
 #[test]
 fn ingress_port_allocation_is_stable_and_avoids_used_ports() {
     let services = all_services(&[vec![(0, 80, 8000), (0, 81, 8001)]]);
-    let host = Host::new(1, false, &[1]);
+    let host = Host::new(1, &[1]);
     let first = choose(&services, &host.own(), &IngressPorts::new());
     assert_eq!(first.len(), 2);
     let [one, other] = [8000, 8001].map(|port| Target {
@@ -283,7 +244,7 @@ fn ingress_port_allocation_is_stable_and_avoids_used_ports() {
     assert_eq!(now[&other], first[&one]);
     assert_ne!(now[&one], first[&one]);
     // The port stays allocated without backends, and is released with its service.
-    let empty = Host::new(1, false, &[]);
+    let empty = Host::new(1, &[]);
     assert_eq!(choose(&services, &empty.own(), &now), now);
     assert_eq!(choose(&Services::default(), &empty.own(), &now), IngressPorts::new());
     // Published ports are never allocated.
@@ -292,18 +253,8 @@ fn ingress_port_allocation_is_stable_and_avoids_used_ports() {
 }
 
 #[test]
-fn port_number_shared_with_another_service_is_detected() {
-    let services = all_services(&[vec![(3, 80, 8000)], vec![(4, 80, 8000)]]);
-    let of = |ports: Ports| shares_number(&services, id(3), &[], &service(3, 9, ports));
-    assert_eq!(of(vec![(2, 80, 8000)]).map(|(_, with)| with), Some(id(1)));
-    assert_eq!(of(vec![(2, 81, 8000)]), None);
-    let there = service(2, 9, vec![(4, 80, 8000)]);
-    assert_eq!(shares_number(&services, id(2), &there.ports, &there), None, "it has it already");
-}
-
-#[test]
 fn a_published_port_stays_reachable_while_a_change_of_its_backend_port_propagates() {
-    let serves = [(false, BTreeSet::new()), (false, BTreeSet::from([1]))];
+    let serves = [BTreeSet::new(), BTreeSet::from([1])];
     let [before, now] = [8000, 8001].map(|target| all_services(&[vec![(0, 80, target)]]));
     let mut hosts = cluster(&serves, &before);
     let port = open(&now).next().unwrap().2;
