@@ -142,8 +142,8 @@ impl Mesh {
     /// Assigns a separate conntrack zone to the connections that each other node forwards to this node. Only the
     /// original direction is zoned, because replies arrive on links that set no zone.
     ///
-    /// Each node has a rule, and the rules are spread over 16 chains to keep the search short. A map would not work:
-    /// `nft` has no type for zones as values, and release 0.1.0 can't remove a verdict map after a rollback.
+    /// Each node has a rule, and the rules are spread over 16 chains to keep the search short. A map of zones would not
+    /// work, because `nft` has no type for zones as values.
     fn render_zones(&self, table: &mut Table) {
         let mut groups = BTreeMap::<u8, Vec<Rule>>::new();
         for (Mac(mac @ [.., last]), number) in &self.nodes {

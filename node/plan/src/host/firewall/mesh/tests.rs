@@ -80,13 +80,6 @@ fn adding_a_mesh_node_rewrites_only_the_zone_rules_of_nodes_with_similar_mac_add
     assert_eq!(rules[3], rule(&[Mesh::load_sender().into(), set_zone], Verdict::Accept));
 }
 
-/// Release 0.1.0 removes unknown chains before unknown maps. The kernel refuses that while a map refers to the chains.
-#[test]
-fn the_mesh_has_no_verdict_map_that_would_block_a_rollback() {
-    let table = firewall(&[1, 2]).table().unwrap();
-    assert!(table.sets.values().all(|set| set.value != [Field::Chain]));
-}
-
 #[test]
 fn mesh_map_keys_and_values_have_the_byte_lengths_of_their_nftables_types() {
     let mut firewall = firewall(&[1, 2]);

@@ -7,7 +7,7 @@ use netnode_fix::{ADMIN_TABLE, Allow, Firewall, Fix, is_plain_word};
 use super::Placement;
 use crate::{
     host::{
-        firewall::{Barrier, DOCKER_GATEWAY_BRIDGE, Expr, Hook, Meta, Opening, Verdict},
+        firewall::{Barrier, DOCKER_GATEWAY_BRIDGE, Hook, Opening},
         links::{BRIDGE_PREFIX, ROUTED_PREFIX},
     },
     records::LinkName,
@@ -207,24 +207,5 @@ impl Dropper {
             Tool::User { .. } | Tool::Netnode { .. } => return None,
         };
         Some(Fix { firewall, allow }).filter(|it| it.steps().is_some())
-    }
-}
-
-/// Whether an nftables rule has the form of a fix for netnode's links, Docker's gateway bridge or one of `openings`.
-pub fn is_fix_rule(rule: &[Expr], openings: &[Opening]) -> bool {
-    let [matches @ .., Expr::Verdict(Verdict::Accept)] = rule else { return false };
-    match matches {
-        [Expr::Meta(Meta::InLink | Meta::OutLink, _), Expr::Compare { value, .. }, rest @ ..] => {
-            [LINK_PREFIX, DOCKER_GATEWAY_BRIDGE].iter().any(|it| value.starts_with(it.as_bytes()))
-                && matches!(
-                    rest,
-                    [] | [Expr::Ct(..), _, _] | [Expr::Meta(Meta::Protocol, _), _, _, _]
-                )
-        }
-        [Expr::Meta(Meta::Protocol, _), _, Expr::Payload { .. }, Expr::Compare { value, .. }] => {
-            let port = value.first_chunk().copied().map_or(0, u16::from_be_bytes);
-            openings.contains(&Opening::Udp(port)) || openings.contains(&Opening::Tcp(port))
-        }
-        _ => false,
     }
 }

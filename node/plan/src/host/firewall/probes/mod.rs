@@ -21,7 +21,7 @@ mod placement;
 mod tests;
 mod trace;
 
-pub use dropper::{Dropper, LINK_PREFIX, Tool, is_fix_rule};
+pub use dropper::{Dropper, LINK_PREFIX, Tool};
 pub use forwarding::{Blocked, ForwardingTests, Peer, Traffic};
 pub use packet::{MAX_PACKETS, PacketKind, TEST_TABLE, TestPacket, Transport, test_chains};
 pub use placement::{Placement, ReadChain};
