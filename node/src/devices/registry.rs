@@ -37,7 +37,6 @@ pub(super) struct Registry {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tunnel {
     /// The tunnel's ID, from which the name of its network namespace and the address of its DNS resolver are derived.
-    /// It is usually the ID of the first network that the tunnel served.
     pub(crate) id: NetworkId,
     pub(super) private_key: Key,
     pub(crate) port: u16,
@@ -184,9 +183,7 @@ impl Registry {
         let port =
             port.map_or(FIRST_PORT..=u16::MAX, |port| port..=port).find(|port| is_free(*port));
         let port = port.ok_or(Refusal::PortInUse)?;
-        // Prefer the ID of the tunnel's first network, so that release 0.2.0 can still use the tunnel after a rollback.
-        let id = first.filter(|id| self.tunnels.iter().all(|it| it.id != *id));
-        let id = id.unwrap_or_else(|| derive_id([&private_key.0[..]]));
+        let id = derive_id([&private_key.0[..]]);
         let endpoints = self.tunnels.iter().filter_map(|it| it.endpoint.as_deref());
         let endpoint =
             endpoints.filter_map(Endpoint::split).map(|(host, _)| host.to_owned()).next();
