@@ -21,7 +21,7 @@ pub struct AllEndpoints {
     /// The endpoints, sorted by host. For a host that did not respond, the list contains its last known endpoints on
     /// the networks that it shares with this host.
     pub endpoints: Vec<HostEndpoint>,
-    /// The hosts that did not respond, because they are down or run an older release.
+    /// The hosts that did not respond.
     pub silent: Vec<Who>,
 }
 
@@ -113,7 +113,7 @@ pub struct HostEvent {
     /// The network that the object is on, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
-    /// The type of the change. Absent if the host that serves this API runs an older release.
+    /// The type of the change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub action: Option<Action>,
     /// A description of the change, such as `created`.

@@ -183,7 +183,7 @@ pub struct Subnet {
 /// A conflict with an older network over a name or VNI.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkConflict {
-    /// The type of the resource. Absent if this host runs an older release.
+    /// The type of the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<Resource>,
     /// The resource that both networks use, such as `the name web` or `VNI 4097`.

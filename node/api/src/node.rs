@@ -36,7 +36,7 @@ pub struct Status {
     pub clock_offset_us: i64,
     /// Descriptions of problems that need attention.
     pub warnings: Vec<String>,
-    /// The status of the cluster's protocol version. Older releases of netnode omit this field.
+    /// The status of the cluster's protocol version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<super::upgrade::Upgrade>,
 }

@@ -175,7 +175,7 @@ async fn warn(client: &Client, source: String, messages: Vec<String>) {
     for message in &messages {
         let _ = writeln!(io::stderr(), "netnode-cni: {source}: {message}");
     }
-    // Ignore errors, because an older daemon lacks the API route for warnings.
+    // Ignore errors, because the user has already seen the warnings.
     let _ = client.set_warnings(&PluginWarnings { source, messages }).await;
 }
 

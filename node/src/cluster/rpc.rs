@@ -1,7 +1,7 @@
 //! Requests between hosts: [`serve`] handles the requests of one topic, and [`ask_all`] queries many hosts.
 //!
 //! `netdb` transports opaque bytes and applies a timeout of two seconds. Each topic defines its own encoding,
-//! which must stay compatible with older releases. A task that interleaves requests with other events polls
+//! which must stay compatible with the latest release. A task that interleaves requests with other events polls
 //! [`Requests`] in its own `select!` instead of calling [`serve`].
 
 use std::borrow::BorrowMut;

@@ -1,7 +1,7 @@
 //! Records that a host has stopped netnode in an orderly way, so that other hosts don't report its absence as a fault.
 //!
 //! A host writes its row as it stops, and deletes the row when it starts again. The rows are persistent, so they outlast a
-//! restart of their reader. Earlier releases replicate the table without reading it.
+//! restart of their reader.
 
 use std::{
     collections::BTreeMap,

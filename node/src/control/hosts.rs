@@ -39,7 +39,7 @@ pub(super) enum HostRequest {
     /// The host's endpoints with an ID greater than `after`.
     Endpoints {
         after: String,
-        /// The ID of the only network of interest, which keeps the response small. Release 0.4 ignores this field.
+        /// The ID of the only network of interest, which keeps the response small.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         network: Option<String>,
     },

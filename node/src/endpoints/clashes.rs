@@ -17,8 +17,7 @@ use crate::{observe::journal::Journal, services::Services};
 /// arrive.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts take turns to repair a conflict, and each host waits this long for every host before it in the order. Every
-/// host detects the conflict, but a later host acts only if the earlier hosts, which may run an older release, have not
-/// repaired it.
+/// host detects the conflict, but a later host acts only if the earlier hosts have not repaired it.
 const DELAY_PER_RANK: Duration = Duration::from_secs(3);
 /// Caps a host's position in the order in which hosts attempt a repair, and so limits how long it waits.
 const MAX_RANK: usize = 20;

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The cluster table of moves that the old host may have missed. The key is that host's ID followed by the endpoint's ID,
-/// and the value is the move counter. Earlier releases replicate the table without reading it.
+/// and the value is the move counter.
 pub(crate) const MOVES: &str = "endpoint-moves";
 const FOLLOW: Fallback = Fallback::retried(Cause::Network, "follow the moved endpoints");
 const RECORD: Fallback = Fallback::degraded(

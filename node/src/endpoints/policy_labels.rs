@@ -33,7 +33,7 @@ pub(crate) struct Member {
     pub(crate) labels: PolicyLabels,
     pub(crate) denied: Denied,
     /// Details of the endpoint's container. `None` if the endpoint belongs to a host instead of a container, or if its
-    /// host runs release 0.2.0 or has not responded.
+    /// host has not responded.
     #[serde(default)]
     pub(crate) details: Option<Details>,
 }

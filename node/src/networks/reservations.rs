@@ -13,8 +13,7 @@ use netnode_plan::{
 use super::{NetworkError, Networks};
 use crate::cluster::locks::name_claims::Unique;
 
-/// The request topic for VNI and subnet claims. If the coordinator runs an older release without this topic,
-/// conflicts are resolved when the rows are merged.
+/// The request topic for VNI and subnet claims.
 pub(super) const TOPIC: &str = "network-numbers";
 
 impl Networks {

@@ -19,7 +19,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::{DockerSetup, shell_word},
+    compose::shell_word,
     error::Code,
     networks::CreateNetwork,
 };
@@ -103,11 +103,7 @@ async fn add_differences(client: &Client, facts: &Facts, plan: &mut Plan) -> Res
     if plan.networks.is_empty() || !plan.obstacles.is_empty() {
         return Ok(());
     }
-    let setup = match client.docker_setup().await {
-        // The daemon is from an earlier release.
-        Err(ClientError::Refused(_)) => DockerSetup::default(),
-        setup => setup?,
-    };
+    let setup = client.docker_setup().await?;
     let has_external = facts.project.networks.values().any(|it| it.external);
     let drivers = if has_external { docker::drivers()? } else { docker::Drivers::new() };
     plan.warnings.extend(differences::warnings(&facts.project, plan, &setup, &drivers));

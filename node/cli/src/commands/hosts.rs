@@ -111,10 +111,7 @@ pub(super) fn warn_unresponsive(io: &mut Io<'_>, silent: &[Who]) -> Result<(), F
         return Ok(());
     }
     let names = join_host_names(silent);
-    Ok(writeln!(
-        io.err,
-        "netdbctl: results may be incomplete: no response from {names} (down, or running an older release)"
-    )?)
+    Ok(writeln!(io.err, "netdbctl: results may be incomplete: no response from {names}")?)
 }
 
 pub(super) async fn find(

@@ -111,7 +111,7 @@ pub(super) async fn leave(
 async fn confirm_leave(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
     require_terminal(io, "to leave the cluster permanently")?;
     let status = client.status().await?;
-    // Ignore errors, because an older daemon may lack the WireGuard API route.
+    // Ignore errors, because a missing warning must not keep the host from leaving.
     if let Some(warning) =
         client.wireguard().await.ok().and_then(|it| it.leave_warning(&status.node))
     {

@@ -106,7 +106,7 @@ async fn report_ignored_fields(
     // Send the list even if it is empty, because that clears this configuration's earlier warnings from `doctor`.
     let warnings = PluginWarnings { source, messages };
     if client.set_warnings(&warnings).await.is_err() {
-        // An older daemon lacks the API route for warnings, so write them to the runtime's log instead.
+        // `doctor` can't show the warnings, so write them to the runtime's log instead.
         wanted.warnings.extend(warnings.messages);
     }
     Ok(())

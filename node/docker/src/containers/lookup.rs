@@ -46,7 +46,7 @@ pub struct FoundContainer {
     /// removed.
     #[serde(default)]
     pub is_stranded: bool,
-    /// Only [`find_container`] sets the details. They are empty if the host runs release 0.4.0 or older.
+    /// Only [`find_container`] sets the details.
     #[serde(default)]
     pub details: ContainerDetails,
 }

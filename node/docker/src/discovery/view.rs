@@ -39,8 +39,6 @@ impl View {
     pub fn new(mut all: Vec<Container>) -> Self {
         let addresses = all.iter().flat_map(|it| it.placement.addresses());
         let addresses = addresses.map(|(_, address)| address).collect();
-        // Hosts with an older release still share their one-off containers.
-        all.retain(|it| it.is_local || !it.description.is_one_off());
         drop_replaceable(&mut all);
         let spans_hosts = all.iter().any(|it| !it.is_local);
         let conflicts = if spans_hosts { drop_conflicting(&mut all) } else { Vec::new() };

@@ -91,7 +91,7 @@ pub use subnet::{MAX_AUX, Subnet, SubnetError};
 pub const NETWORKS: &str = "networks";
 /// Table of [`EndpointRecord`]s.
 pub const ENDPOINTS: &str = "endpoints";
-/// Table of [`AliasesRecord`]s. Nodes of earlier releases replicate it without decoding it.
+/// Table of [`AliasesRecord`]s.
 pub const ENDPOINT_ALIASES: &str = "endpoint-aliases";
 /// Table of [`PeerRecord`]s.
 pub const PEERS: &str = "peers";
@@ -99,9 +99,9 @@ pub const PEERS: &str = "peers";
 pub const PEER_KEY: &[u8] = b"self";
 /// Table of [`MeshRecord`]s.
 pub const MESH: &str = "mesh";
-/// Table of [`IngressRecord`]s. Nodes of earlier releases replicate it without decoding it.
+/// Table of [`IngressRecord`]s.
 pub const INGRESS_PORTS: &str = "ingress-ports";
-/// Table of [`AddressesRecord`]s. Nodes of earlier releases replicate it without decoding it.
+/// Table of [`AddressesRecord`]s.
 pub const INGRESS_HOSTS: &str = "ingress-hosts";
 /// The key of an empty marker row in [`INGRESS_PORTS`]. A node writes this row to show that its release advertises
 /// ingress ports in that table, even if it has none. No real service has this ID.

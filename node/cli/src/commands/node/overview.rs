@@ -20,8 +20,7 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The largest cluster in which every host is queried. Beyond this size, that is too expensive for a routine command.
 pub(super) const MAX_QUERIED_HOSTS: usize = 64;
 
-/// Awaits an optional request. Returns `None` if it times out or fails, for example because an older daemon doesn't
-/// support it.
+/// Awaits an optional request. Returns `None` if it times out or fails.
 pub(super) async fn best_effort<T>(
     request: impl Future<Output = Result<T, ClientError>>,
 ) -> Option<T> {

@@ -31,7 +31,7 @@ pub(in crate::commands) async fn status(
 ) -> Result<(), Failure> {
     let mut status = client.status().await?;
     if json {
-        // Ignore errors, because an older daemon lacks the API route for findings.
+        // Ignore errors, because the status is useful without the findings.
         let findings = client.findings().await.unwrap_or_default();
         let faults = findings.iter().filter(|finding| finding.is_fault);
         let faults =
