@@ -44,6 +44,47 @@ fn a_second_node_joins_sees_rows_and_leaves() {
 }
 
 #[test]
+fn doctor_reports_a_host_only_while_it_runs_an_unsupported_release() {
+    const FAULT: &str = "release on host two is older than 0.5.0";
+    let one = Host::running("one");
+    let mut two = Host::joined("two", &one);
+    let status: Value = serde_json::from_str(&two.ok("status --json")).unwrap();
+    let row =
+        format!("_cluster features {} --hex --lifetime owner", status["node"].as_str().unwrap());
+    let has_row = || one.ctl(&format!("table get {row}")).code == 0;
+    let is_reported = || one.ok("status --json").contains(FAULT);
+    // Release 0.4.0 advertises the number 5.
+    let imitate_old_release = |host: &Host| {
+        host.ok(&format!("table upsert {row} 05"));
+        until("the host is reported", is_reported);
+    };
+    until("the row arrives", has_row);
+    assert!(!is_reported());
+
+    imitate_old_release(&two);
+    let doctor = one.ctl("doctor --json");
+    let diagnosis: Value = serde_json::from_str(&doctor.out).unwrap();
+    let mut findings = diagnosis["findings"].as_array().unwrap().iter();
+    let finding = findings.find(|it| it["what"].as_str().unwrap().contains(FAULT)).unwrap();
+    assert!(finding["is_fault"] == true && doctor.code != 0, "{finding}");
+    assert!(doctor.out.contains("Upgrade netnode on host two"), "{finding}");
+
+    // A host that is starting has no row, and neither has a program that embeds the library.
+    two.ok(&format!("table delete {row}"));
+    until("the deletion arrives", || !has_row());
+    assert!(!is_reported());
+
+    // The row of a stopped host stays visible, because the host may be restarting for its upgrade.
+    imitate_old_release(&two);
+    two.stop();
+    until("the host is down", || !one.ok("members").contains("two\talive"));
+    assert!(!is_reported());
+    two.start(&[]);
+    until("the host is up", || one.ok("members").contains("two\talive"));
+    assert!(!is_reported());
+}
+
+#[test]
 fn join_with_an_invalid_token_fails_and_writes_no_state() {
     let one = Host::running("one");
     let old = one.ok("token show").trim().to_owned();
