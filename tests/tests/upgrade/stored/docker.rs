@@ -1,7 +1,8 @@
-//! The current binaries read the state that release 0.4.0 wrote beside Docker. The tests use only the commands, the
-//! control API and the plugin's socket, so they don't depend on how the state is stored. No Docker Engine runs.
+//! The current binaries read the state that releases 0.4.0 and 0.5.0 wrote beside Docker. The tests use only the
+//! commands, the control API and the plugin's socket, so they don't depend on how the state is stored. No Docker Engine
+//! runs.
 //!
-//! The archive was made with Docker 28.5 and Compose 2.40 on the hosts `a` and `b`:
+//! Each archive was made with Docker and Compose on the hosts `a` and `b`:
 //!
 //! | Project | File | Commands |
 //! | --- | --- | --- |
@@ -9,7 +10,9 @@
 //! | `shop` | `db` and `cache`, with named volumes | `netdbctl compose` and `up` on `a`, then on `b`; `allow-copies cache` |
 //! | `wiki` | like `blog` | `up` on `a`; `policy allow wiki_default any any:5432`; `down` |
 //!
-//! Both daemons were then stopped while the containers ran. Besides the state directories, the archive has the output
+//! With 0.5.0, `a` also ran `network keep blog_default`, and added and removed a second rule of `blog`.
+//!
+//! Both daemons were then stopped while the containers ran. Besides the state directories, an archive has the output
 //! of `network ls`, `policy ls` and the projects API on `a`, and the IDs and names of each host's Docker networks.
 
 use std::{collections::BTreeSet, fs, net::SocketAddr, path::PathBuf};
@@ -37,6 +40,9 @@ use tokio::runtime::Runtime;
 
 use super::{said, unpack};
 
+/// The archives of the two releases.
+const STATE_838BE38C: &[u8] = include_bytes!("../state-838be38c-docker.tar.gz");
+pub(crate) const STATE_E7588381: &[u8] = include_bytes!("../state-e7588381-docker.tar.gz");
 /// The archived rules, in the format of [`rules`].
 pub(crate) const LIVE_RULE: &str = "blog_default blog_web any:80";
 pub(crate) const KEPT_RULE: &str = "wiki_default any any:5432 (kept)";
@@ -47,11 +53,20 @@ const HOSTS: [(&str, &str); 2] = [("a", "10.78.0.1:7940"), ("b", "10.78.0.2:7940
 
 #[test]
 fn docker_state_written_by_release_838be38c_loads_completely() {
+    opens_whole("docker_state_written_by_release_838be38c_loads_completely", STATE_838BE38C);
+}
+
+#[test]
+fn docker_state_written_by_release_e7588381_loads_completely() {
+    opens_whole("docker_state_written_by_release_e7588381_loads_completely", STATE_E7588381);
+}
+
+fn opens_whole(test: &str, state: &[u8]) {
     if let Err(why) = set_apart() {
-        return left_out("docker_state_written_by_release_838be38c_loads_completely", &why);
+        return left_out(test, &why);
     }
     Runtime::new().unwrap().block_on(async {
-        let cluster = ArchivedCluster::start(&Binaries::find().unwrap()).await;
+        let cluster = ArchivedCluster::start(&Binaries::find().unwrap(), state).await;
         let archived: Vec<Policy> = said(cluster.folder.path(), "policies.json");
         assert_eq!(rules(&archived), [LIVE_RULE, KEPT_RULE]);
         cluster.check(&[LIVE_RULE, KEPT_RULE]).await;
@@ -70,10 +85,10 @@ pub(crate) struct ArchivedCluster {
 }
 
 impl ArchivedCluster {
-    /// Unpacks the archive and starts both hosts. The thread must have its own namespaces.
-    pub(crate) async fn start(binaries: &Binaries) -> Self {
+    /// Unpacks an archive and starts both hosts. The thread must have its own namespaces.
+    pub(crate) async fn start(binaries: &Binaries, state: &[u8]) -> Self {
         let folder = NodeDirectory::new().unwrap();
-        unpack(folder.path(), include_bytes!("../state-838be38c-docker.tar.gz"));
+        unpack(folder.path(), state);
         let mut cluster = Self { nodes: Vec::new(), hosts: Hosts::new(2).unwrap(), folder };
         for (host, (name, address)) in cluster.hosts.hosts.iter().zip(HOSTS) {
             let address: SocketAddr = address.parse().unwrap();
