@@ -150,8 +150,7 @@ const LISTED: &[Scenario] = &[
     names::SCENARIO,
     shared_names::SCENARIO,
     containers::SCENARIO,
-    lifecycle::CURRENT,
-    lifecycle::MIXED,
+    lifecycle::SCENARIO,
     churn::SCENARIO,
 ];
 

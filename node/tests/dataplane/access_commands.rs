@@ -303,7 +303,7 @@ fn a_rule_that_is_added_again_survives_an_earlier_removal_on_another_host() {
 }
 
 /// Adds a rule for `job`, and waits until both hosts have it.
-pub(crate) fn add_first_rule(site: &Site) {
+fn add_first_rule(site: &Site) {
     until("both hosts support rules", || {
         netdbctl_with_errors(
             &site.lab,

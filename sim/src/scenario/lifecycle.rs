@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `lab` | the hosts, their writes, and the faults that interrupt them |
 //! | `replica` | one host's decoded rows |
-//! | `daemon`, `older` | networks and rules in the control API, and in that of release 0.4.0 |
+//! | `daemon`, `rules` | networks and policy rules in the control API |
 //! | `plugin`, `docker` | the Docker plugin, and Docker with Compose |
 //! | `steps` | the users' commands |
 //! | `laws` | the invariants |
@@ -18,9 +18,9 @@ mod daemon;
 mod docker;
 mod lab;
 mod laws;
-mod older;
 mod plugin;
 mod replica;
+mod rules;
 mod steps;
 pub mod story;
 
@@ -37,20 +37,12 @@ use crate::{
     world::{Options, Stop, World},
 };
 
-pub(super) const CURRENT: Scenario = Scenario {
+pub(super) const SCENARIO: Scenario = Scenario {
     name: "lifecycle",
     about: "Compose projects, rules and copies survive hosts that crash, are apart or are off in turn",
     nodes: 3,
     tune,
-    run: |world| run(world, false),
-};
-
-pub(super) const MIXED: Scenario = Scenario {
-    name: "lifecycle-mixed",
-    about: "the same, while one host runs release 0.4.0, is upgraded, and is rolled back",
-    nodes: 3,
-    tune,
-    run: |world| run(world, true),
+    run,
 };
 
 const ROUNDS: usize = 5;
@@ -65,8 +57,8 @@ fn tune(options: &mut Options) {
     options.config.purge_failed_after = ABSENCE / 2;
 }
 
-fn run(world: &mut World, is_mixed: bool) -> Outcome {
-    let mut lab = Lab::start(world, is_mixed)?;
+fn run(world: &mut World) -> Outcome {
+    let mut lab = Lab::start(world)?;
     lab.has_named_volume = lab.world.draws.index(2) == 0;
     for round in 0..ROUNDS {
         for _ in 0..STEPS_PER_ROUND {
@@ -77,14 +69,12 @@ fn run(world: &mut World, is_mixed: bool) -> Outcome {
         }
         lab.converge()?;
         change_installation(&mut lab)?;
-        if round == DATA_ROUND && lab.has_named_volume && !is_mixed {
+        if round == DATA_ROUND && lab.has_named_volume {
             start_elsewhere_after_down(&mut lab)?;
         }
     }
     lab.converge()?;
-    if !is_mixed {
-        recreate_without_a_rule(&mut lab)?;
-    }
+    recreate_without_a_rule(&mut lab)?;
     clean_up(&mut lab)
 }
 
@@ -92,18 +82,11 @@ fn take_random_step(lab: &mut Lab<'_>) -> Outcome {
     let running = lab.world.running();
     let Some(&host) = lab.world.draws.pick(&running) else { return Ok(()) };
     let step = Step::random(lab, host);
-    // Release 0.4.0 doesn't order commands, so they are only known to take effect if every host receives them in time.
-    let needs_contact = lab.is_mixed && step.action.is_command();
-    if needs_contact {
-        lab.converge()?;
-    } else if lab.world.draws.index(6) == 0 {
+    if lab.world.draws.index(6) == 0 {
         let fault = [Fault::Kill, Fault::Partition][lab.world.draws.index(2)];
         lab.hosts[host].fault = Some((lab.world.draws.index(5), fault));
     }
     lab.take(step)?;
-    if needs_contact {
-        return lab.converge();
-    }
     let pause = [0, 5, 1_000][lab.world.draws.index(3)];
     lab.pass(Duration::from_millis(pause))
 }
@@ -111,7 +94,7 @@ fn take_random_step(lab: &mut Lab<'_>) -> Outcome {
 fn disturb(lab: &mut Lab<'_>) -> Outcome {
     let host = lab.world.draws.index(lab.hosts.len());
     match lab.world.draws.index(8) {
-        6 | 7 if !lab.is_mixed => act_on_both_sides(lab, host)?,
+        6 | 7 => act_on_both_sides(lab, host)?,
         0 => lab.world.partition(&[vec![host]]),
         1 => lab.world.heal(),
         2 => {
@@ -213,11 +196,10 @@ fn recreate_without_a_rule(lab: &mut Lab<'_>) -> Outcome {
     lab.converge()
 }
 
-/// Takes or restores a backup, or changes the release of the first host. No write is lost, because the hosts agree.
+/// Usually takes or restores a backup. No write is lost, because the hosts agree.
 fn change_installation(lab: &mut Lab<'_>) -> Outcome {
     let host = lab.world.draws.index(lab.hosts.len());
     match lab.world.draws.index(3) {
-        0 if lab.is_mixed => lab.change_release(0),
         0 | 1 => lab.back_up_or_restore(host),
         _ => Ok(()),
     }
@@ -233,9 +215,7 @@ fn clean_up(lab: &mut Lab<'_>) -> Outcome {
             lab.remove_rule_everywhere(project, rule)?;
         }
         lab.converge()?;
-        if !lab.is_mixed {
-            lab.world.partition(&hosts.clone().map(|host| vec![host]).collect::<Vec<_>>());
-        }
+        lab.world.partition(&hosts.clone().map(|host| vec![host]).collect::<Vec<_>>());
         for host in hosts.clone() {
             lab.take(Step { host, project: Project::Blog, action: Action::Down })?;
             lab.take(Step { host, project: Project::Shop, action: Action::Down })?;

@@ -15,10 +15,6 @@ fn web() -> Name {
     Name::new("web").unwrap()
 }
 
-fn at(now_us: u64) -> Context {
-    Context { now_us, has_older_hosts: false }
-}
-
 fn id(number: u8) -> NetworkId {
     NetworkId([number; 16])
 }
@@ -29,9 +25,8 @@ fn rule(network: u8) -> BTreeSet<StoredRule> {
 }
 
 impl Host {
-    fn write(&mut self, decide: impl FnOnce(&StoredRules, Context) -> Batches) {
-        let context = Context { now_us: self.1, has_older_hosts: false };
-        for Write { key, value } in decide(&self.0, context).into_iter().flatten() {
+    fn write(&mut self, decide: impl FnOnce(&StoredRules, u64) -> Batches) {
+        for Write { key, value } in decide(&self.0, self.1).into_iter().flatten() {
             self.1 += 1;
             let row = value.map(|value| Row::decode(&key, &value, self.1));
             self.0.handle_row(key, row);
@@ -71,10 +66,9 @@ fn a_rule_applies_to_a_recreated_network_without_any_write() {
     assert_eq!(host.0.kept(), [(web(), rule(0))].into());
     host.learn_of(2);
     assert_eq!((host.0.applying(), host.0.kept().len()), (rule(2), 0));
-    assert_eq!(host.0.repairs(Context { has_older_hosts: true, ..at(0) }), Batches::new());
     host.write(StoredRules::repairs);
-    assert_eq!((host.0.applying(), host.0.unbound()), (rule(2), vec![]));
-    assert_eq!(host.0.repairs(at(0)), Batches::new());
+    assert_eq!(host.0.applying(), rule(2));
+    assert_eq!(host.0.repairs(0), Batches::new());
 }
 
 #[test]
@@ -126,7 +120,7 @@ fn removing_a_network_spares_an_earlier_rule_of_an_unknown_namesake() {
 #[test]
 fn adding_a_rule_again_changes_its_rows_because_watchers_ignore_a_repeated_value() {
     let host = Host::with_rule();
-    for Write { key, value } in host.0.add(&web(), &rule(1), at(0)).concat() {
+    for Write { key, value } in host.0.add(&web(), &rule(1), 0).concat() {
         assert_ne!(host.0.rows.get(&key), Some(&Row::decode(&key, &value.unwrap(), 0)));
     }
 }
@@ -142,7 +136,7 @@ fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
             if adds_again {
                 host.write(|it, now| it.add(&web(), &rule(network + 1), now));
             }
-            assert_eq!((host.0.applying(), host.0.unbound()), (rule(network + 1), vec![]));
+            assert_eq!(host.0.applying(), rule(network + 1));
             assert!(host.0.rows.contains_key(&first), "an absent host has only this row");
             assert!(host.0.rows.len() <= 5, "{:?}", host.0.rows);
         }
@@ -153,8 +147,8 @@ fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
 fn a_removal_expires_after_90_days() {
     let mut host = Host::with_rule();
     host.write(|it, now| it.remove(&web(), &rule(1), Reach::Earlier, now));
-    assert_eq!(host.0.repairs(at(89 * DAY_US)), Batches::new());
-    host.write(|it, _| it.repairs(at(91 * DAY_US)));
+    assert_eq!(host.0.repairs(89 * DAY_US), Batches::new());
+    host.write(|it, _| it.repairs(91 * DAY_US));
     assert!(host.0.rows.is_empty());
 }
 

@@ -1,35 +1,20 @@
-//! A model of the control API's operations on networks and rules.
+//! A model of the control API's operations on networks.
 
-use std::collections::BTreeSet;
-
-use netdb_gossip_core::identity::Name;
 use netnode_api::{
     compose::HostRow,
     networks::{CreateNetwork, Network},
 };
 use netnode_lifecycle::docker::PROVISIONAL_PREFIX;
-use netnode_plan::{
-    records::{
-        Direction, Driver, NETWORKS, NetworkId, NetworkOptions, NetworkRecord, StoredRule, Subnet,
-    },
-    stored_rules::{Batches, Context, Reach, StoredRules, Write},
-};
+use netnode_plan::records::{Driver, NETWORKS, NetworkId, NetworkOptions, NetworkRecord, Subnet};
 
-use super::{
-    lab::{Done, Halt, Lab, refused},
-    older,
-};
-use crate::records::{hex, written};
+use super::lab::{Done, Halt, Lab, refused};
+use crate::records::written;
 
 /// The program that asks the daemon to remove a network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Remover {
     Docker,
     User,
-}
-
-pub(super) fn stored_rule(network: NetworkId, rule: &str) -> StoredRule {
-    StoredRule { network, subject: "any".into(), direction: Direction::Ingress, rule: rule.into() }
 }
 
 pub(super) fn parse<T: std::str::FromStr>(text: &str) -> Done<T> {
@@ -59,14 +44,9 @@ impl Lab<'_> {
             },
             created_us: self.now_us(host),
         };
-        if self.hosts[host].is_older {
-            let writes = older::copy_kept_rules(&self.replica(host), id, &record.name);
-            self.write_rules(host, writes)?;
-        }
-        self.change_rules(host, |it, _| it.before_creation(id, &record.name))?;
+        self.rules_before_creation(host, id, &record.name)?;
         self.history.creating(host, id, &wanted.name);
         self.write(host, NETWORKS, &id.to_string(), Some(&written(&record)))?;
-        self.change_rules(host, |it, context| it.after_creation(id, context))?;
         let created = self.replica(host).cluster.network(&id.to_string().as_str().into()).cloned();
         created.map_or_else(|| refused("the network was removed at once"), Ok)
     }
@@ -79,26 +59,14 @@ impl Lab<'_> {
         };
         let is_provisional = name.as_str().starts_with(PROVISIONAL_PREFIX);
         self.check_unused(host, id, remover == Remover::Docker && !is_provisional)?;
-        if self.hosts[host].is_older {
-            self.write_rules(host, older::before_removal(&replica, (id, &name), remover))?;
-        }
-        self.change_rules(host, |it, _| it.before_removal(id))?;
+        self.rules_before_removal(host, id)?;
         self.history.removing(id);
         self.write(host, NETWORKS, network, None)?;
-        if self.hosts[host].is_older {
-            self.write_rules(host, older::after_removal(&replica, id))?;
+        self.rules_after_removal(host, id)?;
+        if remover == Remover::User {
+            self.remove_rules_of(host, &replica, (id, &name))?;
         }
-        self.change_rules(host, |it, _| it.after_removal(id))?;
-        let rules = replica
-            .tables
-            .catalog()
-            .rules(id)
-            .filter(|_| remover == Remover::User)
-            .cloned()
-            .collect();
-        self.change_rules(host, |_, it| {
-            replica.tables.rules().remove(&name, &rules, Reach::Known, it)
-        })
+        Ok(())
     }
 
     /// The daemon refuses to remove a network that has endpoints. It also refuses Docker if a host doesn't respond, unless
@@ -109,7 +77,7 @@ impl Lab<'_> {
             let is_reachable =
                 self.world.is_running(other) && self.world.fabric.cuts.passes(host, other);
             let has_endpoint = self.hosts[other].docker.has_endpoint_on(id);
-            if has_endpoint && (is_reachable || self.hosts[host].is_older) {
+            if has_endpoint && is_reachable {
                 return refused("the network has endpoints");
             }
             let is_doubtful = if self.seems_alive(host, other) {
@@ -125,98 +93,6 @@ impl Lab<'_> {
             }
         }
         Ok(())
-    }
-
-    pub(super) fn add_rule(&mut self, host: usize, name: &Name, rule: &str) -> Done {
-        let Some(network) = self.replica(host).find(name.as_str()).cloned() else {
-            return refused("there is no such network");
-        };
-        self.history.changing_rule(name.as_str(), rule, true);
-        let rule = stored_rule(parse(&network.id)?, rule);
-        if self.hosts[host].is_older {
-            self.write_rules(host, older::add(&rule))?;
-        }
-        self.change_rules(host, |it, context| it.add(name, &[rule].into(), context))
-    }
-
-    /// Removes a rule from a network, or from the kept rules if `network` is `None`.
-    pub(super) fn remove_rule(
-        &mut self,
-        host: usize,
-        (network, name): (Option<NetworkId>, &Name),
-        rule: &str,
-    ) -> Done {
-        let exists = match network {
-            Some(id) => self.enforced_rules(host, id).contains(rule),
-            None => self.kept_rules(host, name).contains(rule),
-        };
-        if !exists {
-            return refused("there is no such rule");
-        }
-        self.history.changing_rule(name.as_str(), rule, false);
-        let rule = stored_rule(network.unwrap_or(StoredRules::NO_NETWORK), rule);
-        if self.hosts[host].is_older {
-            let writes = older::remove(&self.replica(host), name, &rule);
-            self.write_rules(host, writes)?;
-        }
-        self.change_rules(host, |it, context| {
-            it.remove(name, &[rule].into(), Reach::Earlier, context)
-        })
-    }
-
-    pub(super) fn enforced_rules(&mut self, host: usize, network: NetworkId) -> BTreeSet<String> {
-        let replica = self.replica(host);
-        if self.hosts[host].is_older {
-            return older::bound(&replica, network).map(|it| it.rule.clone()).collect();
-        }
-        replica.tables.catalog().rules(network).map(|it| it.rule.clone()).collect()
-    }
-
-    pub(super) fn kept_rules(&mut self, host: usize, name: &Name) -> BTreeSet<String> {
-        let replica = self.replica(host);
-        if self.hosts[host].is_older {
-            return older::kept(&replica, name).map(|it| it.rule.clone()).collect();
-        }
-        replica.tables.rules().kept().remove(name).into_iter().flatten().map(|it| it.rule).collect()
-    }
-
-    pub(super) fn repair_rules(&mut self, host: usize) -> Done {
-        let replica = self.replica(host);
-        let waited = self.world.now().since(self.hosts[host].replica_changed);
-        if self.hosts[host].is_older && replica.cluster.is_synced && waited >= older::SYNC_DELAY {
-            self.write_rules(host, older::restore(&replica))?;
-        }
-        self.change_rules(host, StoredRules::repairs)
-    }
-
-    /// Applies a decision of this release. Does nothing on an older host.
-    fn change_rules(
-        &mut self,
-        host: usize,
-        decide: impl FnOnce(&StoredRules, Context) -> Batches,
-    ) -> Done {
-        if self.hosts[host].is_older {
-            return Ok(());
-        }
-        let replica = self.replica(host);
-        let context = Context {
-            now_us: self.now_us(host),
-            has_older_hosts: replica.projects().has_older_hosts,
-        };
-        self.write_rules(
-            host,
-            decide(replica.tables.rules(), context).into_iter().flatten().collect(),
-        )
-    }
-
-    fn write_rules(&mut self, host: usize, writes: Vec<Write>) -> Done {
-        writes.into_iter().try_for_each(|Write { key: (kind, rule), value }| {
-            self.world.note(format_args!(
-                "rule      n{host} {kind:?} {} {} {value:?}",
-                rule.network, rule.rule
-            ));
-            self.write(host, kind.table(), &hex(&rule.key()), value.map(|it| hex(&it)).as_deref())
-        })
     }
 
     /// Stores or erases a row about the host `of`.

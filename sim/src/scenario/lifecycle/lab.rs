@@ -6,9 +6,9 @@ use netdb_core::{
     entry::{Entry, RowKey},
     node::Operation,
 };
-use netdb_gossip_core::{identity::Name, time::Time};
+use netdb_gossip_core::identity::Name;
 use netnode_lifecycle::stored::StoredNetworks;
-use netnode_plan::records::{FEATURES, NetworkId};
+use netnode_plan::records::NetworkId;
 
 use super::{docker::Docker, laws::History, replica::Replica};
 use crate::{
@@ -74,8 +74,6 @@ pub(super) struct Files {
 pub(super) struct Machine {
     pub(super) docker: Docker,
     pub(super) files: Files,
-    /// Whether the host runs release 0.4.0.
-    pub(super) is_older: bool,
     /// A fault, and the number of writes that precede it.
     pub(super) fault: Option<(usize, Fault)>,
     /// The networks that the daemon has seen since it started.
@@ -83,7 +81,6 @@ pub(super) struct Machine {
     /// The rows as the daemon's watches have reported them. A write that repeats a value causes no event.
     pub(super) watched: BTreeMap<RowKey, Arc<Entry>>,
     pub(super) replica: Option<Rc<Replica>>,
-    pub(super) replica_changed: Time,
     /// The hash of the rows to which the background tasks have last reacted.
     reacted_to: Option<u64>,
     /// Whether the host is in the middle of an operation.
@@ -94,7 +91,6 @@ pub(super) struct Lab<'a> {
     pub(super) world: &'a mut World,
     pub(super) hosts: Vec<Machine>,
     pub(super) history: History,
-    pub(super) is_mixed: bool,
     /// Whether the service's volume is named rather than anonymous.
     pub(super) has_named_volume: bool,
     pub(super) scope: Name,
@@ -105,16 +101,15 @@ pub(super) struct Lab<'a> {
 }
 
 impl<'a> Lab<'a> {
-    pub(super) fn start(world: &'a mut World, is_mixed: bool) -> Outcome<Self> {
+    pub(super) fn start(world: &'a mut World) -> Outcome<Self> {
         crate::scenario::start_attached(world)?;
-        let machine = |host| Machine { is_older: is_mixed && host == 0, ..Machine::default() };
-        let (hosts, scope) = ((0..world.hosts().len()).map(machine).collect(), world.name(SCOPE)?);
+        let hosts = world.hosts().iter().map(|_| Machine::default()).collect();
+        let scope = world.name(SCOPE)?;
         let history = History::default();
         let mut lab = Self {
             world,
             hosts,
             history,
-            is_mixed,
             has_named_volume: true,
             scope,
             backup: None,
@@ -233,21 +228,12 @@ impl<'a> Lab<'a> {
             self.hosts[host].reacted_to = now;
             self.check_host(host)?;
             self.operate(host, |lab| {
-                lab.advertise_release(host)?;
                 lab.repair_rules(host)?;
                 lab.reconcile_networks(host)?;
                 lab.record_instances(host)
             })?;
         }
         Ok(())
-    }
-
-    fn advertise_release(&mut self, host: usize) -> Done {
-        let is_current = !self.hosts[host].is_older;
-        if self.replica(host).current_hosts.contains(&host) == is_current {
-            return Ok(());
-        }
-        self.write(host, FEATURES, &host.to_string(), is_current.then_some(""))
     }
 
     /// Reconnects and starts all hosts, waits until none of them has anything left to do, and checks the result.
@@ -308,12 +294,6 @@ impl<'a> Lab<'a> {
         self.world.mark_complete(host, SCOPE)
     }
 
-    /// Upgrades or rolls back a host.
-    pub(super) fn change_release(&mut self, host: usize) -> Outcome {
-        self.hosts[host].is_older ^= true;
-        self.restart_daemon(host, Disk::Kept)
-    }
-
     /// Restores the last backup of a state directory, which doesn't include Docker. Takes a backup if there is none.
     pub(super) fn back_up_or_restore(&mut self, host: usize) -> Outcome {
         let Some((host, files)) = mem::take(&mut self.backup) else {
@@ -321,16 +301,13 @@ impl<'a> Lab<'a> {
             self.backup = Some((host, self.hosts[host].files.clone()));
             return Ok(());
         };
-        if !self.is_mixed && self.world.draws.index(2) == 0 {
+        if self.world.draws.index(2) == 0 {
             self.world.partition(&[vec![host]]);
         }
         self.switch_off(host, Stop::PowerOff)?;
         self.hosts[host].files = files;
         self.history.restored(host);
         self.restart_daemon(host, Disk::Older)?;
-        if self.is_mixed {
-            self.world.await_converged(SETTLE_TIMEOUT)?;
-        }
         self.restart_containers(host)
     }
 }

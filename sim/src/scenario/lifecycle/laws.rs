@@ -187,8 +187,7 @@ impl Lab<'_> {
     pub(super) fn check_host(&mut self, host: usize) -> Outcome {
         let (replica, rules) = (self.replica(host), self.rules_of(host)?);
         let (history, machine) = (&self.history, &self.hosts[host]);
-        // Release 0.4.0 moves a rule from row to row, and other hosts can receive the deletion first.
-        let known = history.known.iter().filter(|it| it.0 == host && !self.is_mixed);
+        let known = history.known.iter().filter(|it| it.0 == host);
         for (_, rule) in known.filter(|it| !history.removing.contains(&it.1)) {
             self.ensure(ENFORCED, rules.contains(rule), || format!("n{host} lacks {rule:?}"))?;
         }
@@ -225,7 +224,7 @@ impl Lab<'_> {
                 row.name.as_ref().is_some_and(|it| it.as_str() == project.network())
             })
         };
-        let known = rules.into_iter().filter(|rule| self.is_mixed || is_named(rule));
+        let known = rules.into_iter().filter(is_named);
         self.history.known.extend(known.map(|rule| (host, rule)));
         self.history.learned.extend(replica.tables.catalog().iter().map(|(id, _)| (host, id)));
         Ok(())
@@ -338,7 +337,7 @@ impl Lab<'_> {
             format!("expected {:?}, but {holders:?} have the names", self.history.names)
         })?;
         let with_data = match holders {
-            [host] if self.keeps_names(*host) && takes_part(projects, &projects.instances[0]) => {
+            [host] if self.has_named_volume && takes_part(projects, &projects.instances[0]) => {
                 Some(Names::WithData(*host))
             }
             _ => None,
@@ -347,11 +346,6 @@ impl Lab<'_> {
             .or(allows_copies.then_some(Names::Everywhere))
             .or(with_data.filter(|_| projects.instances.len() == 1));
         Ok(())
-    }
-
-    /// Whether a host that has the names keeps them after `down`. Release 0.4.0 doesn't, and a host may return to it.
-    pub(super) fn keeps_names(&self, host: usize) -> bool {
-        self.has_named_volume && !(self.is_mixed && host == 0)
     }
 
     pub(super) fn check_nothing_remains(&mut self) -> Outcome {

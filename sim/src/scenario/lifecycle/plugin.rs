@@ -18,7 +18,6 @@ use super::{
     daemon::{Remover, parse},
     docker::{DRIVER, Project, SERVICE},
     lab::{Done, Halt, Lab, refused, unless_refused},
-    older,
     replica::host_id,
 };
 
@@ -243,7 +242,7 @@ impl Lab<'_> {
                 .iter()
                 .map(ToString::to_string)
                 .collect(),
-            is_lasting: self.has_named_volume && !machine.is_older,
+            is_lasting: self.has_named_volume,
             ..Instance::default()
         };
         Some(DataContainer { instance, is_running: container.is_running })
@@ -260,11 +259,7 @@ impl Lab<'_> {
 
     pub(super) fn write_holders(&mut self, host: usize, writes: Vec<Write>) -> Done {
         writes.into_iter().try_for_each(|write| match write {
-            Write::Participation(of, mut row) => {
-                row.allowed_copies =
-                    row.allowed_copies.iter().map(|it| older::with_times(it)).collect();
-                self.set_row(host, &of, &row, true)
-            }
+            Write::Participation(of, row) => self.set_row(host, &of, &row, true),
             Write::Instance(of, row) => self.set_row(host, &of, &row, true),
             Write::EraseInstance(of, row) => self.set_row(host, &of, &row, false),
         })

@@ -12,7 +12,7 @@ use netnode_lifecycle::{
     ids::{ClusterId, HostId},
 };
 use netnode_plan::{
-    records::{FEATURES, NETWORKS, NetworkId, NetworkRecord, StoredRule},
+    records::{NETWORKS, NetworkId, NetworkRecord, StoredRule},
     stored_rules::{Key, Kind, Row},
     tables::{RowChange, cache::TableCache, catalog::Listed},
 };
@@ -28,10 +28,8 @@ pub(super) struct Replica {
     pub(super) cluster: Cluster,
     /// The networks whose rows this host wrote.
     pub(super) created_here: BTreeSet<ClusterId>,
-    /// The rows of rules, which release 0.4.0 interprets differently.
+    /// The rows of rules.
     pub(super) rule_rows: Vec<(Key, Row)>,
-    /// The hosts that have advertised this release.
-    pub(super) current_hosts: BTreeSet<usize>,
 }
 
 pub(super) fn host_id(host: usize) -> HostId {
@@ -69,14 +67,9 @@ impl Lab<'_> {
         machine.seen.extend(catalog.iter().map(|(id, it)| (id, it.record.name.clone())));
         machine.files.names = replica.tables.rules().names_to_save();
         replica.cluster.networks = catalog.iter().map(|(id, it)| to_api(id, it)).collect();
-        replica.cluster.projects.has_older_hosts = (0..self.world.hosts().len())
-            .any(|it| it != host && !replica.current_hosts.contains(&it));
-        if machine.is_older {
-            super::older::read_without_times(&mut replica.cluster.projects);
-        }
         replica.cluster.projects.restore_originals();
         let replica = Rc::new(replica);
-        (machine.replica, machine.replica_changed) = (Some(replica.clone()), self.world.now());
+        machine.replica = Some(replica.clone());
         replica
     }
 
@@ -98,7 +91,6 @@ impl Replica {
         let (key, value) = (str::from_utf8(&entry.row.key).ok()?, entry.value.as_deref()?);
         let (writer, projects) = (entry.dot.writer.node, &mut self.cluster.projects);
         match &*entry.row.table {
-            FEATURES => drop(self.current_hosts.insert(key.parse().ok()?)),
             NETWORKS => {
                 self.created_here.extend(is_own.then(|| key.into()));
                 self.tables.handle_row(RowChange::Network(key.parse().ok()?, read(value)), writer);

@@ -14,7 +14,6 @@ use super::{
     daemon::{Remover, parse},
     docker::{DRIVER, Project, SERVICE},
     lab::{Done, Lab, refused},
-    older,
     replica::host_id,
 };
 use crate::broken::Outcome;
@@ -33,13 +32,6 @@ pub(super) enum Action {
     AllowCopies,
     PolicyAdd(&'static str),
     PolicyRm(&'static str),
-}
-
-impl Action {
-    /// Whether this is a command of `netdbctl`.
-    pub(super) fn is_command(self) -> bool {
-        !matches!(self, Self::Up | Self::Stop | Self::Down | Self::Prune)
-    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +73,7 @@ impl Lab<'_> {
         let Step { host, project, action } = step;
         self.world.note(format_args!("step      n{host} {action:?} {project:?}"));
         let (name, replica) = (self.world.name(&project.network())?, self.replica(host));
-        self.history.begin(step, self.keeps_names(host));
+        self.history.begin(step, self.has_named_volume);
         let result = self.operate(host, |lab| match action {
             Action::Up => lab.compose_up(host, project),
             Action::Stop => {
@@ -189,10 +181,6 @@ impl Lab<'_> {
             (Project::Shop.name(), SERVICE),
             now_us,
         );
-        let mut writes = writes.or_else(|it| refused(&it))?;
-        if self.hosts[host].is_older {
-            writes = older::command(replica.projects(), command, SERVICE);
-        }
-        self.write_holders(host, writes)
+        self.write_holders(host, writes.or_else(|it| refused(&it))?)
     }
 }

@@ -50,7 +50,7 @@ struct HostState {
 /// An invariant broke.
 pub fn tell(options: Options) -> Outcome<Story> {
     let mut world = World::new(options);
-    let (mut lab, mut steps) = (Lab::start(&mut world, false)?, Vec::new());
+    let (mut lab, mut steps) = (Lab::start(&mut world)?, Vec::new());
     for _ in 0..STEPS {
         let host = lab.world.draws.index(lab.hosts.len());
         let mut told =
