@@ -21,7 +21,7 @@ cd /srv
 cat >/run/bin/apt <<'SCRIPT'
 #!/bin/bash
 case "$*" in
-    "install ./netnode_${VERSION}_amd64.deb")
+    "install ./netnode_${VERSION}_amd64.deb" | "install ./NEW_PACKAGE.deb")
         ln -sf /run/built/netnode /run/built/netdbctl /run/bin/
         [ ! -e /run/netnode.pid ] || systemctl restart netnode ;;
     "purge --yes netnode")
