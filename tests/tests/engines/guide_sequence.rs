@@ -183,8 +183,9 @@ async fn allow_host_access(engines: &Engines) {
 
 /// Drains a container of `shop` on one of its two networks, and returns it to service.
 async fn drain(engines: &Engines) {
-    let page = page("guides/drain-backend");
-    for command in page.lines().map(str::trim).filter(|it| it.starts_with("netdbctl ")) {
+    let page = page("guides/publish-service");
+    let section = page.split("\n## ").find(|it| it.starts_with("Drain a backend")).unwrap();
+    for command in section.lines().map(str::trim).filter(|it| it.starts_with("netdbctl ")) {
         let command = command.replace(" web-1", " shop-web-1 --network shop_default");
         netdbctl(engines, &command.replace(" web", " shop_web")).await;
     }

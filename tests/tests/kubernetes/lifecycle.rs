@@ -9,8 +9,7 @@ use crate::{
 };
 
 const FLANNEL_GUIDE: &str = include_str!("../../../docs/guides/kubernetes-from-flannel.md");
-pub(crate) const UNINSTALL_GUIDE: &str =
-    include_str!("../../../docs/guides/kubernetes-uninstall.md");
+pub(crate) const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
 pub(crate) const LOGS: &str =
     "kubectl -n kube-system logs -l app=netnode --tail -1 --ignore-errors";
 
@@ -147,8 +146,8 @@ fn uninstall(cluster: &Cluster) {
     // the normal rolling order, it can fail to notice when `minReadySeconds` has elapsed.
     cluster.wait_for_rollout();
     cluster.kubectl("delete pod --all");
-    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));
-    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "kubectl delete"));
+    cluster.lab.run(CLIENT, step(GUIDE, "set env"));
+    cluster.lab.run(CLIENT, step(GUIDE, "kubectl delete"));
     cluster.kubectl("-n kube-system wait pod --all --for delete --timeout -1s");
     for host in [1, 2, 3] {
         let state = "ip link; ip route; nft list tables; iptables-save; ls /opt/cni/bin /etc/cni/net.d; cat /proc/mounts";

@@ -5,10 +5,8 @@ use netdb_tests::image::manifest;
 use crate::{
     cluster::{Cluster, Origin::Host},
     lab::CLIENT,
-    lifecycle::{LOGS, UNINSTALL_GUIDE, assert_connected, start_pod, step},
+    lifecycle::{GUIDE, LOGS, assert_connected, start_pod, step},
 };
-
-const GUIDE: &str = include_str!("../../../docs/guides/kubernetes.md");
 
 #[test]
 fn cluster_members_track_kubernetes_nodes_and_a_broken_node_is_marked_unavailable() {
@@ -35,8 +33,8 @@ fn a_node_that_missed_a_reinstallation_starts_no_pods_until_it_changes_clusters(
     cluster.lab.power_cycle(2);
     cluster.kubectl("delete node host2");
     cluster.kubectl("-n kube-system delete pod --field-selector spec.nodeName=host2 --force");
-    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "set env"));
-    cluster.lab.run(CLIENT, step(UNINSTALL_GUIDE, "kubectl delete"));
+    cluster.lab.run(CLIENT, step(GUIDE, "set env"));
+    cluster.lab.run(CLIENT, step(GUIDE, "kubectl delete"));
     cluster.kubectl("-n kube-system wait pod --all --for delete --timeout -1s");
     cluster.apply(&manifest());
     start_pod(&cluster, "one", 1);
