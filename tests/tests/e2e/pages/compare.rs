@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 /// Stands for lines that a page leaves out.
 const ELLIPSIS: &str = "…";
+/// The start of the note that `init` and `join` print if the service starts slowly, as it does on a busy machine.
+const PROGRESS_NOTE: &str = "Waiting for netnode.service, ";
 
 /// The kinds of values that differ between runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +38,8 @@ impl Names {
     /// and real values are stored only on a match, so that the command can be retried.
     pub(super) fn agree(&mut self, shown: &[String], said: &[String]) -> bool {
         let mut names = self.clone();
-        let mut left: Vec<&String> = said.iter().collect();
+        let mut left: Vec<&String> =
+            said.iter().filter(|it| !it.starts_with(PROGRESS_NOTE)).collect();
         let mut lines = shown.iter().filter(|line| *line != ELLIPSIS);
         let all_said = lines.all(|line| {
             let found = left.iter().position(|said| names.same(line, said));
@@ -130,6 +133,14 @@ mod tests {
         assert!(!agree(&mut names, &["at 192.0.2.1"], &["at 192.0.2.2"]));
         assert!(!agree(&mut names, &["10.0.0.5 ready"], &["10.0.9.5 pending"]));
         assert!(agree(&mut names, &["10.0.0.5 ready"], &["10.0.9.6 ready"]));
+    }
+
+    #[test]
+    fn a_slow_start_of_the_service_matches_the_manual() {
+        let mut names = Names::default();
+        let note = "Waiting for netnode.service, which starts once the network is online.";
+        assert!(agree(&mut names, &["Started"], &[note, "Started"]));
+        assert!(!agree(&mut names, &["Started"], &[note]));
     }
 
     #[test]
