@@ -4,8 +4,6 @@ use netnode_api::endpoints::AttachEndpoint;
 
 /// The network namespace of the host itself.
 pub(crate) const HOST_NETNS: &str = "host";
-/// The start of the names of the endpoints that netnode creates for a host itself.
-pub(crate) const HOST_ENDPOINT_PREFIX: &str = "host-";
 /// The key prefix of endpoints that belong to Docker.
 pub const KEY: &str = "docker:";
 /// The key prefix of endpoints that reserve addresses.

@@ -4,7 +4,6 @@
 //! | --- | --- |
 //! | [`mirroring`] | which networks Docker and the cluster should have |
 //! | [`admission`] | which cluster network a Docker network may join |
-//! | [`merging`] | whether two cluster networks with one name can become one |
 //! | [`pools`] | which Docker network an address request is for |
 //! | [`service_names`] | which host has the names of a service that keeps data |
 //!
@@ -25,7 +24,6 @@ pub mod admission;
 pub mod cluster;
 pub mod docker;
 pub mod ids;
-pub mod merging;
 pub mod mirroring;
 pub mod pools;
 pub mod service_names;

@@ -42,8 +42,11 @@ pub(crate) async fn cut_off(machine: &Machine, nodes: &[Node]) {
     }
 }
 
-on_old_and_new_docker!(networks_created_during_a_partition_merge_only_if_that_harms_nothing, 3);
-async fn networks_created_during_a_partition_merge_only_if_that_harms_nothing(
+on_old_and_new_docker!(
+    networks_created_during_a_partition_stay_apart_until_the_user_removes_one,
+    3
+);
+async fn networks_created_during_a_partition_stay_apart_until_the_user_removes_one(
     mut engines: Engines,
 ) {
     use_fast_detection(&mut engines).await;
@@ -54,7 +57,7 @@ async fn networks_created_during_a_partition_merge_only_if_that_harms_nothing(
     b.docker(&["exec", "vpn", "ip", "route", "del", "default"]).await.unwrap();
     let before = routes().await;
     a.shell("ip link set eth0 up").await.unwrap();
-    wait_split(&nodes[1], &["data", "lone", "options", "spread"]).await;
+    wait_split(&nodes[1], &["data", "empty", "lone", "options", "spread"]).await;
 
     let faults = async |node: &Node, network: &str| {
         let all = node.client().findings().await.unwrap().into_iter();
@@ -77,12 +80,19 @@ async fn networks_created_during_a_partition_merge_only_if_that_harms_nothing(
     assert_eq!(routes().await, before);
 
     b.docker(&["restart", "-t0", "app", "store2", "open", "vpn"]).await.unwrap();
-    wait_split(&nodes[1], &["data", "options", "spread"]).await;
-    wait_ping(b, "vpn", "web").await;
     wait_ping(b, "app", "db").await;
+    wait_split(&nodes[1], &["data", "empty", "lone", "options", "spread"]).await;
+
+    // These are the steps that `doctor` prints, for a container without Compose.
+    b.docker(&["rm", "--force", "vpn"]).await.unwrap();
+    b.docker(&["network", "rm", "lone"]).await.unwrap();
+    wait_split(&nodes[1], &["data", "empty", "options", "spread"]).await;
+    wait_network(b, "lone", true).await;
+    b.container("vpn", &["--network=lone"], &[]).await.unwrap();
+    wait_ping(b, "vpn", "web").await;
 }
 
-/// Creates the same networks on host `a` and on the hosts that `a` can't reach, each with another obstacle to a merge.
+/// Creates the same networks on host `a` and on the hosts that `a` can't reach.
 async fn start_on_both_sides([a, b, c]: [&Machine; 3]) {
     for (machine, option) in [(a, "--internal"), (b, "--internal=false")] {
         for words in [&["data"][..], &["empty"], &["lone"], &["spread"], &[option, "options"]] {
@@ -109,7 +119,7 @@ async fn start_on_both_sides([a, b, c]: [&Machine; 3]) {
 
 /// Waits until exactly these names belong to two networks.
 async fn wait_split(node: &Node, expected: &[&str]) {
-    until("the other networks have merged", async || {
+    until("the expected networks exist twice", async || {
         let all = node.client().networks().await?.into_iter();
         let mut split: Vec<_> =
             all.filter(|it| !it.conflicts.is_empty()).map(|it| it.name).collect();

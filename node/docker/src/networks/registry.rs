@@ -14,7 +14,6 @@ use netnode_lifecycle::{
     stored::{Link, StoredNetwork},
 };
 use netnode_runtime::lock;
-use tokio::sync::{RwLock, RwLockReadGuard};
 
 use crate::{
     engine::PING_TIMEOUT,
@@ -22,7 +21,7 @@ use crate::{
     error::{CallError, Result, if_found, ignore_not_found, retry_while_exists},
     networks::{
         gateway_bridge::needs_bridge,
-        merge, pinned_subnets,
+        pinned_subnets,
         pools::{Pools, provisional_name},
         removal::{drop_replaced_network, free_subnets},
         snapshot,
@@ -41,7 +40,7 @@ const MAX_CREATE_RETRIES: usize = 10;
 /// How long to wait for the claims of other hosts, which may be off, before lost networks are restored.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The networks that are being created or merged.
+/// The networks that are being created.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     pub(crate) pools: Pools,
@@ -51,12 +50,8 @@ pub(crate) struct Registry {
     bridges: std::sync::Mutex<BTreeMap<String, Instant>>,
     /// The name of the cluster network that the plugin is adding to Docker.
     mirroring: std::sync::Mutex<Option<String>>,
-    /// The IDs of the cluster networks that have the same name as an older network.
-    duplicates: std::sync::Mutex<BTreeSet<ClusterId>>,
     /// Whether the last attempt to restore lost networks failed.
     has_lost: AtomicBool,
-    /// Held exclusively during a merge, so that no endpoint is created on the network that the merge removes.
-    merge_lock: RwLock<()>,
 }
 
 impl Registry {
@@ -259,35 +254,6 @@ impl Registry {
         self.register(env, id).await
     }
 
-    pub(crate) fn record_duplicates(&self, all: &[Network]) {
-        let newer = all.iter().filter(|it| it.older_namesake().is_some());
-        *lock(&self.duplicates) = newer.map(|it| it.id.as_str().into()).collect();
-    }
-
-    /// Tries to merge a network before it gets a new endpoint. The guard prevents merges until that endpoint exists.
-    pub(crate) async fn prepare_endpoint(
-        &self,
-        env: &Env,
-        id: &DockerId,
-    ) -> RwLockReadGuard<'_, ()> {
-        let network = env.state.network(id).and_then(|known| known.cluster_id().cloned());
-        let is_duplicate = network.is_some_and(|it| lock(&self.duplicates).contains(&it));
-        // A merge needs Docker's API, which doesn't answer while Docker restarts its containers at boot.
-        if is_duplicate && env.inventory.read().is_connected() {
-            self.merge(env, id).await;
-        }
-        self.merge_lock.read().await
-    }
-
-    /// Merges a Docker network into its older namesake if that is safe, and returns whether it did. `doctor` reports
-    /// networks that stay apart, so an error must not keep a container from starting.
-    pub(crate) async fn merge(&self, env: &Env, id: &DockerId) -> bool {
-        let _merging = self.merge_lock.write().await;
-        let log = |error| tracing::info!(%error, "failed to merge two networks with one name");
-        let Ok(Some(gone)) = merge::remove_newer(env, id).await.map_err(log) else { return false };
-        self.register_again(env, id, &gone).await.map_err(log).is_ok()
-    }
-
     async fn create_in_cluster(&self, env: &Env, definition: &CreateNetwork) -> Result<Network> {
         for subnet in &definition.subnets {
             self.pools.release_pool(env, subnet).await;
@@ -319,24 +285,4 @@ async fn recover(env: &Env, id: &DockerId) -> Result<StoredNetwork> {
     }
     let spec = env.engine.network(id).await?.spec;
     Ok(admission::recover(&snapshot::cluster(env).await?, &spec, &env.driver)?)
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn only_an_endpoint_on_a_duplicate_network_waits_for_other_endpoints() {
-        let (_folder, config) = crate::tests::host();
-        let (env, registry) = (Env::new(config), Registry::default());
-        let id = DockerId::from("d1");
-        env.inventory.set_connected(true);
-        let _other_endpoint = registry.prepare_endpoint(&env, &id).await;
-        for (duplicate, waits) in [("n2", false), ("n1", true)] {
-            lock(&registry.duplicates).insert(duplicate.into());
-            assert_eq!(registry.prepare_endpoint(&env, &id).now_or_never().is_none(), waits);
-        }
-    }
 }

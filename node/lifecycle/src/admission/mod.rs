@@ -123,7 +123,7 @@ pub fn check_unnamed(holders: &[&Network], in_docker: &[EngineNetwork]) -> Resul
 }
 
 /// The `netdbctl compose` project that owns the network `name`, if this host takes no part in it.
-pub(crate) fn foreign_project<'a>(
+fn foreign_project<'a>(
     cluster: &'a Cluster,
     known: &StoredNetwork,
     name: &str,

@@ -8,7 +8,6 @@ use netnode_lifecycle::{
     cluster::CLAIMS_TABLE,
     docker::{PROVISIONAL_PREFIX, Spec, create_request, definition, find_by_subnet, wanted_name},
     ids::{ClusterId, DockerId},
-    merging::{self, LocalContainers, Users},
     mirroring::{self, Snapshot, Step, is_unclaimed},
     service_names::{self, DataContainer, Write},
     stored::{Link, Role, StoredNetwork},
@@ -66,7 +65,6 @@ impl Lab<'_> {
 
     /// Handles `CreateEndpoint` and `Join`, and returns the endpoint's network.
     pub(super) fn plugin_attach(&mut self, host: usize, id: &DockerId) -> Done<ClusterId> {
-        unless_refused(self.merge(host, id))?;
         let mut network = self.register(host, id)?;
         if self.replica(host).cluster.network(&network).is_none() {
             self.save(host, |all| all.unlink(id, &network))?;
@@ -113,40 +111,6 @@ impl Lab<'_> {
         Ok(network.id.as_str().into())
     }
 
-    fn merge(&mut self, host: usize, id: &DockerId) -> Done {
-        let (replica, machine) = (self.replica(host), &self.hosts[host]);
-        let known = machine.files.plugin.networks.get(id).cloned().unwrap_or_default();
-        let Some(pair) = merging::candidate(&replica.cluster, &known) else { return Ok(()) };
-        let (newer, older) = (parse(&pair.newer.id)?, parse(&pair.older.id)?);
-        let has_data = |host: usize, network: &str| {
-            let machine = &self.hosts[host];
-            let mut on = machine
-                .docker
-                .containers
-                .values()
-                .filter_map(|it| machine.files.plugin.networks.get(&it.network));
-            on.any(|it| it.cluster_id().is_some_and(|id| **id == *network))
-        };
-        let local = match (
-            has_data(host, &pair.newer.id),
-            (0..self.hosts.len()).any(|it| has_data(it, &pair.older.id)),
-        ) {
-            (false, _) => LocalContainers::None,
-            (true, false) => LocalContainers::Compatible,
-            (true, true) => LocalContainers::Conflicting,
-        };
-        let has_endpoints = self.hosts.iter().any(|it| it.docker.has_endpoint_on(newer));
-        let has_manual_settings =
-            [newer, older].iter().any(|id| !self.enforced_rules(host, *id).is_empty());
-        if merging::is_safe(&replica.cluster, Users { local, has_endpoints, has_manual_settings }) {
-            self.remove_network(host, &pair.newer.id, Remover::Docker)?;
-            self.save(host, |all| all.unlink(id, &pair.newer.id.as_str().into()))?;
-            self.register(host, id)?;
-            self.world.figures.count("merged networks");
-        }
-        Ok(())
-    }
-
     pub(super) fn reconcile_networks(&mut self, host: usize) -> Done {
         self.restore_lost(host)?;
         for _ in 0..MAX_ROUNDS {
@@ -170,8 +134,7 @@ impl Lab<'_> {
             });
             let mut has_changed = false;
             for step in steps {
-                let is_attempt = matches!(step, Step::Merge(_));
-                has_changed |= unless_refused(self.apply(host, step))?.is_some() && !is_attempt;
+                has_changed |= unless_refused(self.apply(host, step))?.is_some();
             }
             if !has_changed {
                 break;
@@ -209,7 +172,6 @@ impl Lab<'_> {
                 self.check_removable(host, &id)?;
                 self.docker_remove(host, &id)
             }
-            Step::Merge(id) => self.merge(host, &id),
             Step::Claim(network, spec) => {
                 let value = serde_json::to_string(&spec).ok();
                 self.write(host, CLAIMS_TABLE, &format!("{network}/{host}"), value.as_deref())
