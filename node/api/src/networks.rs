@@ -106,6 +106,25 @@ pub struct RemoveNetwork {
     /// whose `netnode.replaces` label has the same value as on this network. If this network has no such label, the
     /// value must be this network's ID.
     pub keep_devices: bool,
+    /// Why the network is removed.
+    pub intent: RemovalIntent,
+}
+
+/// Why a network is removed. With any intent but `requested`, the network must have been created through Docker, no
+/// host's Docker or Podman may use it, and its policy rules are kept for the next network with its name.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+// The text form.
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum RemovalIntent {
+    /// The user wants the network and its policy rules removed.
+    #[default]
+    Requested,
+    /// The network is no longer used. It stays while an unreachable host could start a container on it.
+    Unused,
+    /// The network prevents the creation of another network. It stays if an unreachable host is known to use it.
+    Replaced,
 }
 
 /// The label that marks a network as the replacement of a removed network, so that it takes over that network's

@@ -8,6 +8,7 @@ use netnode_api::{
     node::MemberState,
     rows::{Lifetime, Row, RowQuery},
 };
+use netnode_lifecycle::ids::HostId;
 use serde::Serialize;
 use tokio::{sync::Notify, time::sleep};
 
@@ -61,11 +62,14 @@ pub(crate) async fn is_synced(env: &Env) -> Result<bool> {
 /// Returns a predicate that tells whether a node has left the cluster or expired, in which case the remaining nodes
 /// delete its rows. Call this after reading the rows. Otherwise a node that joins in between would count as departed.
 pub(crate) async fn departure_check(env: &Env) -> Result<impl Fn(&str) -> bool> {
-    let is_synced = is_synced(env).await?;
-    let members = env.node.members().await?.into_iter();
-    let members = members.filter(|member| member.state != MemberState::Left);
-    let members: BTreeSet<String> = members.map(|member| member.id).collect();
+    let (is_synced, members) = (is_synced(env).await?, members(env).await?);
     Ok(move |node: &str| is_synced && !members.contains(node))
+}
+
+/// The hosts that have not left the cluster or expired.
+pub(crate) async fn members(env: &Env) -> Result<BTreeSet<HostId>> {
+    let members = env.node.members().await?.into_iter();
+    Ok(members.filter(|it| it.state != MemberState::Left).map(|it| it.id.as_str().into()).collect())
 }
 
 /// The name of an unreachable host among `nodes`.

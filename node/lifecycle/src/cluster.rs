@@ -2,7 +2,10 @@
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
-use netnode_api::{compose::Projects, networks::Network};
+use netnode_api::{
+    compose::Projects,
+    networks::{Network, PODMAN_CLAIMS_TABLE},
+};
 
 use crate::{
     docker::Spec,
@@ -15,6 +18,8 @@ pub const CLAIMS_TABLE: &str = "docker-networks";
 /// The cluster table of the networks that `netdbctl network keep` has marked. The key is the network's ID in hexadecimal,
 /// and the value is empty.
 pub const KEPT_TABLE: &str = "docker-kept-networks";
+/// The cluster tables that record who needs a network. Each key begins with the network's ID.
+pub const USE_TABLES: [&str; 3] = [CLAIMS_TABLE, PODMAN_CLAIMS_TABLE, KEPT_TABLE];
 
 /// A record that a host's Docker uses a cluster network, because its user created the network or a container joined it.
 #[derive(Clone, Debug, PartialEq)]
@@ -64,9 +69,22 @@ impl Cluster {
         self.claims_of(network).any(|claim| claim.host == self.own)
     }
 
-    /// Whether Docker or Podman on another host, or Podman on this host, uses a network.
-    pub fn is_used_by_others(&self, network: &str) -> bool {
-        self.on_podman.contains(network) || self.claims_of(network).any(|it| it.host != self.own)
+    /// Adds a row of one of the [`USE_TABLES`], unless it can't be decoded. `members` are the hosts that have not left or
+    /// expired. They must be listed after the rows were read, or a host that joins in between would count as departed.
+    pub fn add_row(&mut self, table: &str, key: &[u8], value: &[u8], members: &BTreeSet<HostId>) {
+        let Ok(key) = str::from_utf8(key) else { return };
+        let (network, host) = key.split_once('/').unwrap_or((key, ""));
+        let has_departed = self.is_synced && !members.contains(host);
+        match table {
+            KEPT_TABLE => drop(self.kept.insert(network.into())),
+            PODMAN_CLAIMS_TABLE if !has_departed => drop(self.on_podman.insert(network.into())),
+            CLAIMS_TABLE => {
+                let Ok(spec) = serde_json::from_slice(value) else { return };
+                let list = if has_departed { &mut self.departed_claims } else { &mut self.claims };
+                list.push(Claim { network: network.into(), host: host.into(), spec });
+            }
+            _ => {}
+        }
     }
 }
 

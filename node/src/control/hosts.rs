@@ -4,7 +4,7 @@
 //! Responses are JSON, as in the control API. They are paginated because messages between nodes have a size
 //! limit.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
 use futures_util::future::join_all;
@@ -13,6 +13,7 @@ use netnode_api::{
     endpoints::{Endpoint, MAX_ALIASES},
     hosts::{AllEndpoints, HostEndpoint, Kind},
 };
+use netnode_lifecycle::removal::Contact;
 use netnode_plan::records::{EndpointId, NetworkId, is_for_host};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
@@ -98,15 +99,6 @@ struct Page<T> {
 pub(super) struct HostResponses<T> {
     pub(super) names: Names,
     pub(super) items: Vec<(NodeId, Vec<T>)>,
-    /// The members that did not respond.
-    pub(super) silent: Vec<NodeId>,
-}
-
-/// What the other hosts report about their use of a network.
-#[derive(Default)]
-pub(super) struct RemoteUsers {
-    /// The hosts that have endpoints on the network.
-    pub(super) confirmed: BTreeSet<NodeId>,
     /// The members that did not respond.
     pub(super) silent: Vec<NodeId>,
 }
@@ -212,6 +204,21 @@ pub(super) async fn query_host<T: DeserializeOwned>(
     timeout(HOST_TIMEOUT, all).await.ok().flatten()
 }
 
+/// Asks a host whether it has endpoints on a network, apart from those that are removed with the network.
+pub(super) async fn ask_for_use(db: &NetDb, node: NodeId, network: NetworkId) -> Contact {
+    let network = network.to_string();
+    let Some(listed) = query_host(db, node, |last| endpoints_after(last, Some(&network))).await
+    else {
+        return Contact::Absent;
+    };
+    let mut endpoints = listed.iter().map(|it| &it.endpoint);
+    if endpoints.any(|it| it.network == network && !is_for_host(node, &it.name, &it.netns)) {
+        Contact::InUse
+    } else {
+        Contact::Idle
+    }
+}
+
 impl Control {
     /// Queries every other member that has not failed or left, and adds `own` as this host's response. `next`
     /// builds each request from the last item received from that member.
@@ -252,20 +259,6 @@ impl Control {
         let responses = responses.into_iter().filter_map(|(node, items)| Some((node, items?)));
         let items = responses.chain([(self.db.id(), own)]).collect();
         Ok(HostResponses { names: Names::from_members(&members), items, silent })
-    }
-
-    /// Asks the other running hosts for their endpoints on a network, apart from those that are removed with it.
-    pub(super) async fn remote_users(&self, network: NetworkId) -> Result<RemoteUsers, Stopped> {
-        let is_running = |state| matches!(state, MemberState::Alive | MemberState::Suspect);
-        let network = network.to_string();
-        let next = |_, last: Option<&PagedEndpoint>| endpoints_after(last, Some(&network));
-        let HostResponses { items, silent, .. } =
-            self.query_hosts_if(is_running, Vec::new(), next).await?;
-        let users = items.into_iter().filter(|(node, listed)| {
-            let mut endpoints = listed.iter().map(|it| &it.endpoint);
-            endpoints.any(|it| it.network == network && !is_for_host(*node, &it.name, &it.netns))
-        });
-        Ok(RemoteUsers { confirmed: users.map(|(node, _)| node).collect(), silent })
     }
 
     /// The endpoints of all hosts.

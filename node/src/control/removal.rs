@@ -1,85 +1,66 @@
-//! API handler that removes a network, unless it is in use or may be in use on an unresponsive host.
+//! API handler that removes a network. It collects the evidence on which `netnode_lifecycle::removal` decides.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use netdb::{Name, NodeId, Stopped};
+use netdb::{CLUSTER_NETWORK, MemberState, NetDb, NodeId, Stopped};
 use netnode_api::{
-    error::{Code, Problem},
     hosts::{Action, Kind},
-    networks::RemoveNetwork,
+    networks::{RemovalIntent, RemoveNetwork},
+};
+use netnode_lifecycle::{
+    cluster::{Cluster, USE_TABLES},
+    ids::HostId,
+    removal::{self, Contact, Evidence, Refusal, Verdict},
 };
 use netnode_plan::{
     devices::original_id,
+    records::NetworkId,
     stored_rules::{Reach, StoredRules},
-    tables::catalog::Scope,
+    tables::catalog::Listed,
 };
+use tokio::time::timeout;
 
 use super::{
     Control,
-    hosts::RemoteUsers,
+    hosts::ask_for_use,
     names::Names,
     problem::{ApiError, Params},
 };
 use crate::{
-    networks::unreachable::Removal,
-    observe::journal::{is_docker_request, is_provisional},
+    cluster::{projects, rpc, tables::cluster_table},
+    networks::{api, traces::host_id},
 };
+
+/// How long a removal by the Docker plugin waits for this host to catch up, as after a boot.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn remove(
     State(control): State<Arc<Control>>,
-    Path(name): Path<String>,
-    Params(RemoveNetwork { force, keep_devices }): Params<RemoveNetwork>,
+    Path(text): Path<String>,
+    Params(request): Params<RemoveNetwork>,
 ) -> Result<StatusCode, ApiError> {
-    let (id, listed) = match control.networks.find(&name) {
+    let is_requested = request.intent == RemovalIntent::Requested;
+    let (id, listed) = match control.networks.find(&text) {
         Ok(found) => found,
-        Err(_) if !is_docker_request() && forget_rules(&control, &name).await? => {
+        Err(_) if is_requested && forget_rules(&control, &text).await? => {
             return Ok(StatusCode::NO_CONTENT);
         }
         Err(error) => return Err(error.into()),
     };
-    let removal = kind_of_removal(&listed.record.name, keep_devices);
-    // The plugin passes the ID, and shows the errors to the user.
-    let name = if is_docker_request() { listed.record.name.to_string() } else { name };
-    let mut away = control.networks.unreachable_users(id, &listed, removal, &[]).await?;
-    // The rows of a host that has just returned may not have arrived yet, so ask the hosts. That can take seconds, and
-    // therefore comes before the checks that must be current.
-    let is_shared = listed.scope == Scope::Cluster
-        && !is_provisional(Kind::Network, listed.record.name.as_str());
-    let RemoteUsers { confirmed, silent } = if is_shared && (away.is_empty() || force) {
-        control.remote_users(id).await?
-    } else {
-        RemoteUsers::default()
-    };
-    if !keep_devices && control.devices.exist_on(original_id(id, &listed.record)).await? {
-        return Err(has_devices_error(&name).into());
-    }
-    let nodes = &control.endpoints.rows.nodes_on(id).await? | &confirmed;
-    if !nodes.is_empty() {
-        return Err(in_use_error(&control, &name, listed.scope, &nodes).await?.into());
-    }
-    let services = control.services.names_on(id);
-    if !services.is_empty() {
-        let names: Vec<&str> = services.iter().map(Name::as_str).collect();
-        let used =
-            format!("cannot remove network {name}: it still has services: {}", names.join(", "));
-        let hint = "remove the services first with `netdbctl service rm`";
-        return Err(Problem::new(Code::Conflict, used).with_hint(hint).into());
-    }
-    // A host may have stopped in the meantime.
-    away.extend(control.networks.unreachable_users(id, &listed, removal, &silent).await?);
-    let away: Vec<&str> = away.values().map(Name::as_str).collect();
-    if !away.is_empty() && !force {
-        return Err(maybe_in_use_error(&name, &away).into());
-    }
+    let away = approve(&control, id, &listed, request).await?;
     let rules: BTreeSet<_> = control.networks.catalog().rules(id).cloned().collect();
     let before = control.networks.stored_rules();
     control.networks.remove(&id.to_string()).await?;
     // The rules go last, so that an interruption never leaves the network without them.
-    if !is_docker_request() && !rules.is_empty() {
+    if is_requested && !rules.is_empty() {
         let name = &listed.record.name;
         control
             .networks
@@ -88,7 +69,7 @@ pub(super) async fn remove(
         control.networks.change_rules(StoredRules::repairs).await?;
     }
     let what = match away.as_slice() {
-        [] if is_docker_request() && !rules.is_empty() => {
+        [] if !is_requested && !rules.is_empty() => {
             "removed; its policy rules are kept for the next network with its name".to_owned()
         }
         [] => "removed".to_owned(),
@@ -99,15 +80,93 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The plugin keeps the devices only when it replaces a network. No container can start on a provisional network.
-fn kind_of_removal(network: &Name, keep_devices: bool) -> Removal {
-    if !is_docker_request() || is_provisional(Kind::Network, network.as_str()) {
-        Removal::Requested
-    } else if keep_devices {
-        Removal::Replaced
-    } else {
-        Removal::Unused
+/// Decides again after every wait, until the verdict is final. Returns the names of the hosts that `force` overrides.
+async fn approve(
+    control: &Control,
+    id: NetworkId,
+    listed: &Listed,
+    request: RemoveNetwork,
+) -> Result<Vec<String>, ApiError> {
+    let (db, names) = (&control.db, Names::load_all(&control.db).await?);
+    let name_of =
+        |host: &HostId| host.parse().map_or_else(|_| host.to_string(), |it| names.name_or_id(it));
+    let (mut responses, mut may_wait_for_sync) = (BTreeMap::new(), true);
+    loop {
+        match decide(control, (id, listed), request, &responses).await? {
+            Verdict::Remove { despite } => return Ok(despite.iter().map(name_of).collect()),
+            Verdict::Ask(hosts) => {
+                let nodes = hosts.iter().filter_map(|it| it.parse().ok());
+                let ask = async |node| ask_for_use(db, node, id).await;
+                responses.extend(rpc::ask_all(nodes, rpc::MAX_CONCURRENT_HOSTS, ask).await);
+            }
+            Verdict::Refuse(Refusal::NotSynced) if may_wait_for_sync => {
+                may_wait_for_sync = false;
+                let scope = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+                // The next decision shows whether the wait has succeeded.
+                let _ = timeout(SYNC_TIMEOUT, scope.wait_synced()).await;
+            }
+            Verdict::Refuse(refusal) => {
+                // The error suggests commands, in which the name of a duplicate would select the older network.
+                let name = listed.record.name.as_str();
+                let is_unique = control.networks.find(name).is_ok_and(|found| found.0 == id);
+                let shown = if is_unique { name.to_owned() } else { id.short() };
+                return Err(refusal.explain(&shown, name_of).into());
+            }
+        }
     }
+}
+
+async fn decide(
+    control: &Control,
+    (id, listed): (NetworkId, &Listed),
+    request: RemoveNetwork,
+    responses: &BTreeMap<NodeId, Contact>,
+) -> Result<Verdict, ApiError> {
+    // Only these rows can take long to get, so they are read first. They add nothing until a host has responded.
+    let mut endpoint_owners = BTreeSet::new();
+    if responses.values().any(|it| *it == Contact::Idle) {
+        endpoint_owners = control.endpoints.rows.nodes_on(id).await?;
+    }
+    let has_devices = control.devices.exist_on(original_id(id, &listed.record)).await?;
+    let (network, traces) = (api::network(id, listed), control.networks.traces(id, listed).await?);
+    let cluster = Cluster { networks: vec![network.clone()], ..uses(&control.db, id).await? };
+    let mut others = control.db.members().await?;
+    others.retain(|it| it.member.id != control.db.id() && it.state != MemberState::Left);
+    let hosts = others.iter().map(|it| {
+        let is_running = matches!(it.state, MemberState::Alive | MemberState::Suspect);
+        (host_id(it.member.id), Contact::of(is_running, responses.get(&it.member.id).copied()))
+    });
+    endpoint_owners.extend(control.endpoints.rows.has_own_on(id).then(|| control.db.id()));
+    let evidence = Evidence {
+        network: &network,
+        cluster: &cluster,
+        hosts: hosts.collect(),
+        endpoint_owners: endpoint_owners.into_iter().map(host_id).collect(),
+        traces,
+        has_devices,
+        services: control.services.names_on(id).iter().map(ToString::to_string).collect(),
+    };
+    Ok(removal::decide(&evidence, request))
+}
+
+/// Reads the rows in which container engines and commands record that they need a network.
+async fn uses(db: &NetDb, id: NetworkId) -> Result<Cluster, Stopped> {
+    // Ask first. Otherwise the first sync could end after the rows were read.
+    let scope = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+    let is_synced = scope.info().await?.is_some_and(|it| it.synced);
+    let mut cluster = Cluster { own: host_id(db.id()), is_synced, ..Cluster::default() };
+    cluster.projects.participants = projects::records(db).await?;
+    let mut rows = Vec::new();
+    for table in USE_TABLES {
+        let found = cluster_table(db, table).await?.list(id.to_string()).await?;
+        rows.extend(found.into_iter().map(|row| (table, row)));
+    }
+    let members = db.members().await?.into_iter().filter(|it| it.state != MemberState::Left);
+    let members = members.map(|it| host_id(it.member.id)).collect();
+    for (table, row) in rows {
+        cluster.add_row(table, row.key(), row.value(), &members);
+    }
+    Ok(cluster)
 }
 
 /// Deletes the policy rules that were saved from a removed network with this name, and returns whether there were any.
@@ -116,49 +175,4 @@ async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
     control.networks.remove_rules(&name, &rules, Reach::Known).await?;
     control.record_network_event(name.as_str(), "had its kept policy rules removed").await;
     Ok(true)
-}
-
-fn has_devices_error(network: &str) -> Problem {
-    let message = format!("cannot remove network {network}: it still has devices");
-    let hint =
-        "list the devices with `netdbctl device ls`, and remove them with `netdbctl device rm`";
-    Problem::new(Code::Conflict, message).with_hint(hint)
-}
-
-/// The error for a network that still has endpoints on these nodes.
-async fn in_use_error(
-    control: &Control,
-    network: &str,
-    scope: Scope,
-    nodes: &BTreeSet<NodeId>,
-) -> Result<Problem, Stopped> {
-    let names = Names::load(&control.db).await?;
-    let called = nodes.iter().map(|node| names.name_or_id(*node));
-    let on = match scope {
-        Scope::Local => String::new(),
-        Scope::Cluster => format!(" on {}", called.collect::<Vec<_>>().join(", ")),
-    };
-    let hint =
-        "stop the containers first, or run `netdbctl endpoint detach NAME` on each endpoint's host";
-    Ok(Problem::new(
-        Code::Conflict,
-        format!("cannot remove network {network}: it still has endpoints{on}"),
-    )
-    .with_hint(hint))
-}
-
-/// The error for a network that may have endpoints on unresponsive hosts.
-fn maybe_in_use_error(network: &str, away: &[&str]) -> Problem {
-    let subject = if away.len() == 1 { "the host is" } else { "the hosts are" };
-    let hosts = away.join(" ");
-    let message = format!(
-        "cannot remove network {network}: it may have endpoints on {}, which cannot be reached",
-        away.join(", ")
-    );
-    let hint = format!(
-        "try again when {subject} back. To remove the network now and disconnect any containers \
-         that still use it, run `netdbctl network rm --force {network}`. If {subject} permanently \
-         down, run `netdbctl ipam reclaim {hosts}`"
-    );
-    Problem::new(Code::Conflict, message).with_hint(hint)
 }

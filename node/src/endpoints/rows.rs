@@ -109,9 +109,7 @@ impl RowPublisher {
         &self,
         network: NetworkId,
     ) -> Result<BTreeSet<NodeId>, JoinScopeError> {
-        let is_used =
-            self.env.planning.locals().values().any(|it| it.is_on(network) && !it.is_automatic());
-        let here = is_used.then(|| self.env.db.id());
+        let here = self.has_own_on(network).then(|| self.env.db.id());
         let scope = scopes::name_of(network)?;
         let known = self.env.db.known_networks().await?;
         if !known.iter().any(|(name, nodes)| *name == scope && *nodes > 0) {
@@ -122,6 +120,11 @@ impl RowPublisher {
         let alive = rows.filter(|(.., state)| *state != OwnerState::Failed);
         let alive = alive.filter(|((node, _), row, _)| !row.is_for_host(*node));
         Ok(alive.map(|((node, _), ..)| node).chain(here).collect())
+    }
+
+    /// Whether this host is among the [`Self::nodes_on`] a network.
+    pub(crate) fn has_own_on(&self, network: NetworkId) -> bool {
+        self.env.planning.locals().values().any(|it| it.is_on(network) && !it.is_automatic())
     }
 
     /// This host's additional addresses, apart from the primary address that all nodes can reach.

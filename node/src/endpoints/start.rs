@@ -35,7 +35,7 @@ use crate::{
         ports::DockerPorts,
         store::{QuarantinedAddress, Store},
     },
-    networks::{Networks, scopes::Scopes, unreachable::Removal},
+    networks::{Networks, scopes::Scopes},
     runtime::tasks,
     services::Services,
     settings::{Settings, Timings},
@@ -253,12 +253,7 @@ impl Endpoints {
         let catalog = self.networks.catalog();
         for &id in networks {
             let Some(listed) = catalog.get(id) else { continue };
-            if self
-                .networks
-                .unreachable_users(id, listed, Removal::Requested, &[])
-                .await
-                .is_ok_and(|it| !it.is_empty())
-            {
+            if self.networks.awaits_endpoints(id, listed).await.unwrap_or(false) {
                 return true;
             }
         }

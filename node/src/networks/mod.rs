@@ -14,7 +14,7 @@
 //! | `renumber` | resolving clashes after a partition |
 //! | `rules` | storing policy rules |
 //! | `spaces` | listing subnets and pools for usage reports |
-//! | `unreachable` | unreachable hosts that may still use a network |
+//! | `traces` | the rows that show whether an absent host may still use a network |
 
 pub(crate) mod api;
 mod away;
@@ -29,7 +29,7 @@ mod rules;
 pub(crate) mod scopes;
 mod spaces;
 pub(crate) mod tables;
-pub(crate) mod unreachable;
+pub(crate) mod traces;
 
 use std::{collections::BTreeSet, sync::Arc};
 

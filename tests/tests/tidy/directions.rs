@@ -41,6 +41,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "netnode-dns",
             "netnode-docker",
             "netnode-kernel",
+            "netnode-lifecycle",
             "netnode-plan",
             "netnode-runtime",
             "netnode-version",

@@ -2,7 +2,7 @@
 
 use super::{Client, ClientError};
 use crate::{
-    networks::{CreateNetwork, Network, NetworkDetail},
+    networks::{CreateNetwork, Network, NetworkDetail, RemoveNetwork},
     operations as op,
 };
 
@@ -37,5 +37,17 @@ impl Client {
     /// connectivity.
     pub async fn force_remove_network(&self, network: &str) -> Result<(), ClientError> {
         self.call_without_body(op::REMOVE_NETWORK.at(network).query(&[("force", "true")])).await
+    }
+
+    /// Removes a network, with any combination of parameters.
+    pub async fn remove_network_with(
+        &self,
+        network: &str,
+        RemoveNetwork { force, keep_devices, intent }: RemoveNetwork,
+    ) -> Result<(), ClientError> {
+        let (force, keep_devices) = (force.to_string(), keep_devices.to_string());
+        let query =
+            [("force", &*force), ("keep_devices", &keep_devices), ("intent", intent.into())];
+        self.call_without_body(op::REMOVE_NETWORK.at(network).query(&query)).await
     }
 }

@@ -20,11 +20,7 @@ use netnode_runtime::lock;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::{
-    env::Env,
-    error::{Result, ignore_not_found},
-    protocol::RequestPool,
-};
+use crate::{env::Env, error::Result, networks::removal::drop_reservation, protocol::RequestPool};
 
 /// The maximum number of subnets that are reserved for Docker networks that don't exist yet. Beyond this limit, the
 /// subnet that sorts first is released.
@@ -57,7 +53,7 @@ impl Pools {
         let unique = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let id = unused_id(&env.state.networks(), &pool, unique);
         if let Some(surplus) = self.pending.insert(request, offer, id.clone()) {
-            ignore_not_found(env.node.remove_network(&surplus).await)?;
+            drop_reservation(env, &surplus).await?;
         }
         Ok(json!({ "PoolID": id, "Pool": pool, "Data": {} }))
     }
@@ -91,7 +87,7 @@ impl Pools {
             return Ok((pool.to_string(), provisional_network));
         }
         if let Some(provisional_network) = provisional_network {
-            ignore_not_found(env.node.remove_network(&provisional_network).await)?;
+            drop_reservation(env, &provisional_network).await?;
         }
         Err(format!("the requested subnet {any} is larger than the subnets that the cluster allocates, such as \
              {free}. Specify an exact subnet, or request a smaller size").into())
@@ -107,7 +103,7 @@ impl Pools {
         let Some(provisional_network) = self.pending.remove(&subnet_in(pool)) else {
             return;
         };
-        if let Err(error) = env.node.remove_network(&provisional_network).await {
+        if let Err(error) = drop_reservation(env, &provisional_network).await {
             tracing::debug!(pool, %error, "failed to release a reserved subnet; retrying");
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netnode_api::networks::{CreateNetwork, Network};
+use netnode_api::networks::{CreateNetwork, Network, RemovalIntent};
 use netnode_lifecycle::{
     admission::{self, Admission, Applicant},
     docker::{CreateRequest, EngineNetwork, Spec, definition, wanted_name, with_subnet},
@@ -18,12 +18,12 @@ use netnode_runtime::lock;
 use crate::{
     engine::PING_TIMEOUT,
     env::Env,
-    error::{CallError, Result, if_found, ignore_not_found, retry_while_exists},
+    error::{CallError, Result, if_found, retry_while_exists},
     networks::{
         gateway_bridge::needs_bridge,
         pinned_subnets,
         pools::{Pools, provisional_name},
-        removal::{drop_replaced_network, free_subnets},
+        removal::{drop_network, drop_reservation, free_subnets},
         snapshot,
     },
     notes::record_attempt,
@@ -168,9 +168,9 @@ impl Registry {
             match admission::decide(&cluster, applicant)? {
                 Admission::NeedsSpec => spec = Some(env.engine.network(id).await?.spec),
                 Admission::Replace { old, new } => {
-                    drop_replaced_network(env, &old).await?;
+                    drop_network(env, &old, RemovalIntent::Replaced).await?;
                     if let Some(reservation) = known.reservation() {
-                        ignore_not_found(env.node.remove_network(reservation).await)?;
+                        drop_reservation(env, reservation).await?;
                     }
                     self.create_in_cluster(env, &new).await?;
                     with_devices.clear();
@@ -192,7 +192,7 @@ impl Registry {
                 }
                 Admission::Request { reservation, definition } => {
                     if let Some(reservation) = reservation {
-                        ignore_not_found(env.node.remove_network(reservation).await)?;
+                        drop_reservation(env, reservation).await?;
                     }
                     return self.create_in_cluster(env, &definition).await;
                 }

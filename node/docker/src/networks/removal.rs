@@ -1,6 +1,9 @@
 //! Cleans up in the cluster after Docker has removed a network.
 
-use netnode_api::{networks::CreateNetwork, node::MemberState};
+use netnode_api::{
+    networks::{CreateNetwork, RemovalIntent, RemoveNetwork},
+    node::MemberState,
+};
 use netnode_lifecycle::{
     admission,
     cluster::CLAIMS_TABLE,
@@ -32,7 +35,9 @@ pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
                 tables::delete(env, CLAIMS_TABLE, &network, &host).await?;
             }
             // The next reconciliation tries again, and reports a network that remains.
-            Step::RemoveFromCluster(network) => drop(drop_network(env, &network).await),
+            Step::RemoveFromCluster(network) => {
+                drop(drop_network(env, &network, RemovalIntent::Unused).await)
+            }
             _ => {}
         }
     }
@@ -53,7 +58,9 @@ pub(super) async fn remove_unused(
     remaining: &mut Vec<Note>,
 ) -> Result<bool> {
     // The daemon refuses while the network may be in use, which is no fault.
-    let Err(error) = drop_network(env, network).await else { return Ok(true) };
+    let Err(error) = drop_network(env, network, RemovalIntent::Unused).await else {
+        return Ok(true);
+    };
     tracing::debug!(%network, %error, "an unused network remains in the cluster");
     let hosts = env.node.members().await?;
     if hosts.iter().any(|it| !matches!(it.state, MemberState::Alive | MemberState::Left)) {
@@ -72,35 +79,33 @@ pub(super) async fn free_subnets(env: &Env, new: &CreateNetwork) -> Result<bool>
     let with_devices = env.node.devices().await?.into_iter().map(|it| it.network).collect();
     let leftovers = admission::blocking_leftovers(&cluster, &removed, &with_devices, new);
     for leftover in &leftovers {
-        drop_replaced_network(env, &leftover.id.as_str().into()).await?;
+        drop_network(env, &leftover.id, RemovalIntent::Replaced).await?;
     }
     Ok(!leftovers.is_empty())
 }
 
 /// Removes a network from the cluster, along with its idle services.
-pub(super) async fn drop_network(env: &Env, network: &ClusterId) -> Result<()> {
-    remove_idle_services(env, network).await?;
-    ignore_not_found(env.node.remove_network(network).await)
-}
-
-/// Like [`drop_network`], for a network that is in the way of a new one.
-pub(super) async fn drop_replaced_network(env: &Env, network: &ClusterId) -> Result<()> {
-    remove_idle_services(env, network).await?;
-    ignore_not_found(env.node.remove_replaced_network(network).await)
-}
-
-async fn remove_idle_services(env: &Env, network: &ClusterId) -> Result<()> {
+pub(super) async fn drop_network(env: &Env, network: &str, intent: RemovalIntent) -> Result<()> {
     for service in env.node.services().await? {
-        if is_idle(&service) && *network == service.network {
+        if is_idle(&service) && network == service.network {
             ignore_not_found(env.node.remove_service(&service.id).await)?;
         }
     }
-    Ok(())
+    // A replacement takes over the devices.
+    let keep_devices = intent == RemovalIntent::Replaced;
+    let request = RemoveNetwork { intent, keep_devices, force: false };
+    ignore_not_found(env.node.remove_network_with(network, request).await)
+}
+
+/// Removes a provisional network, which reserves a subnet.
+pub(super) async fn drop_reservation(env: &Env, network: &str) -> Result<()> {
+    let request = RemoveNetwork { intent: RemovalIntent::Unused, ..RemoveNetwork::default() };
+    ignore_not_found(env.node.remove_network_with(network, request).await)
 }
 
 async fn remove_reservation(env: &Env, id: &DockerId) -> Result<()> {
     match env.state.network(id).unwrap_or_default().reservation() {
-        Some(network) => ignore_not_found(env.node.remove_network(network).await),
+        Some(network) => drop_reservation(env, network).await,
         None => Ok(()),
     }
 }

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 
 use data_encoding::HEXLOWER;
-use netnode_api::networks::PODMAN_CLAIMS_TABLE;
 use netnode_lifecycle::{
-    cluster::{CLAIMS_TABLE, Claim, Cluster, KEPT_TABLE},
+    cluster::{Cluster, USE_TABLES},
     docker::Container,
     ids::ClusterId,
     mirroring::is_unclaimed,
@@ -18,31 +17,20 @@ use crate::{
 /// The name of the cluster's table of networks.
 pub(super) const NETWORKS_TABLE: &str = "networks";
 
-/// Skips unparsable claims, which come from newer releases.
 pub(super) async fn cluster(env: &Env) -> Result<Cluster> {
     // Ask first. Otherwise the first sync could end after the rows were read.
     let is_synced = tables::is_synced(env).await?;
     let (networks, projects) = (env.node.networks().await?, env.node.projects().await?);
     let own = env.local_node().await?.id.clone();
     let mut cluster = Cluster { own, is_synced, networks, projects, ..Cluster::default() };
-    let (of_docker, of_podman) = (
-        tables::rows(env, CLAIMS_TABLE, "").await?,
-        tables::rows(env, PODMAN_CLAIMS_TABLE, "").await?,
-    );
-    let has_departed = tables::departure_check(env).await?;
-    for row in &of_docker {
-        if let Some((network, host)) = row.key.as_text().and_then(|key| key.split_once('/'))
-            && let Ok(spec) = serde_json::from_slice(&row.value.0)
-        {
-            let list =
-                if has_departed(host) { &mut cluster.departed_claims } else { &mut cluster.claims };
-            list.push(Claim { network: network.into(), host: host.into(), spec });
-        }
+    let mut rows = Vec::new();
+    for table in USE_TABLES {
+        rows.extend(tables::rows(env, table, "").await?);
     }
-    let keys = of_podman.iter().filter_map(|row| row.key.as_text()?.split_once('/'));
-    cluster.on_podman = keys.filter(|it| !has_departed(it.1)).map(|it| it.0.into()).collect();
-    let kept = tables::rows(env, KEPT_TABLE, "").await?;
-    cluster.kept = kept.iter().filter_map(|row| Some(row.key.as_text()?.into())).collect();
+    let members = tables::members(env).await?;
+    for row in rows {
+        cluster.add_row(&row.table, &row.key.0, &row.value.0, &members);
+    }
     Ok(cluster)
 }
 

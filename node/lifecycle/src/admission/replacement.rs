@@ -10,11 +10,13 @@ use alloc::{
 
 use ipnet::IpNet;
 use netnode_api::{
-    networks::{CreateNetwork, Network, REPLACES_LABEL},
+    networks::{CreateNetwork, Network, REPLACES_LABEL, RemovalIntent},
     values::Driver,
 };
 
-use crate::{cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, stored::StoredNetwork};
+use crate::{
+    cluster::Cluster, docker::MANAGED_LABEL, ids::ClusterId, removal::needs, stored::StoredNetwork,
+};
 
 /// Returns the network to remove and its replacement, if the network `name` has other settings and no host uses it.
 pub(super) fn plan(
@@ -24,7 +26,7 @@ pub(super) fn plan(
 ) -> Option<(ClusterId, CreateNetwork)> {
     let mut managed = cluster.networks.iter().filter(|it| it.labels.contains_key(MANAGED_LABEL));
     let old = managed.find(|it| it.name == name && differs(known, it))?;
-    if cluster.has_own_claim(&old.id) || cluster.is_used_by_others(&old.id) {
+    if !is_replaceable(cluster, old) {
         return None;
     }
     let mut new = CreateNetwork { name: name.into(), compare: true, ..known.settings.clone() };
@@ -45,11 +47,12 @@ pub(super) fn is_leftover(
     network: &Network,
 ) -> bool {
     removed.contains(&*network.id)
-        && network.labels.contains_key(MANAGED_LABEL)
-        && !cluster.has_own_claim(&network.id)
-        && !cluster.is_used_by_others(&network.id)
-        && !cluster.kept.contains(&*network.id)
+        && is_replaceable(cluster, network)
         && !with_devices.contains(&network.name)
+}
+
+fn is_replaceable(cluster: &Cluster, network: &Network) -> bool {
+    needs(cluster, network, RemovalIntent::Replaced).next().is_none()
 }
 
 /// The macvlan networks and routed overlays that are left over after their removal from Docker, and overlap the subnets

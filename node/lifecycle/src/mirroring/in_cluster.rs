@@ -5,13 +5,18 @@
 
 use alloc::{collections::BTreeSet, vec::Vec};
 
-use netnode_api::{compose::PROJECT_LABEL, networks::Network};
+use netnode_api::{
+    compose::PROJECT_LABEL,
+    networks::{Network, RemovalIntent},
+};
 
-use super::{Snapshot, Step, kept::is_kept};
+use super::{Snapshot, Step};
 use crate::{
     cluster::Cluster,
     docker::{MANAGED_LABEL, wanted_name},
     ids::ClusterId,
+    kept::is_kept,
+    removal::{Need, needs},
     stored::{Role, StoredNetworks},
 };
 
@@ -79,14 +84,10 @@ pub(super) fn steps(snapshot: &Snapshot<'_>) -> Vec<Step> {
     steps
 }
 
-/// Whether a network exists only for Docker, and no host's Docker needs it. Before the first sync, the rows of its users
-/// may be missing.
+/// Whether it is worth asking the daemon to remove a network, once this host has released its own claim.
 fn is_unused(cluster: &Cluster, stored: &StoredNetworks, network: &Network) -> bool {
-    let is_for_docker = [MANAGED_LABEL, PROJECT_LABEL].map(|it| network.labels.contains_key(it));
+    let own_claim = Need::Docker(cluster.own.clone());
     cluster.is_synced
-        && is_for_docker.contains(&true)
-        && !is_kept(cluster, &network.id)
-        && cluster.projects.users_of(&network.id).next().is_none()
-        && !cluster.is_used_by_others(&network.id)
+        && needs(cluster, network, RemovalIntent::Unused).all(|it| it == own_claim)
         && stored.linked_to(&network.id).all(|it| it.role == Role::Mirror)
 }

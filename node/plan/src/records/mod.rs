@@ -65,7 +65,7 @@ pub use mesh::{
     AddressesRecord, IngressPort, IngressRecord, MAX_HOST_ADDRESSES, MAX_MESH_WEIGHT, MeshError,
     MeshRecord,
 };
-pub use netdb_core::records::{ABSENT, ATTACHMENTS};
+pub use netdb_core::records::{ABSENT, ATTACHMENTS, NODES};
 pub use netnode_values::{
     BackendState, Driver, ExternalTraffic, Family, Health, Protocol, PublishMode, ServiceMode,
     ports::{MAX_RANGE, MAX_SHIFTED, PortRange, RangeError},

@@ -14,7 +14,7 @@ use netnode_lifecycle::{
 };
 
 use super::{
-    daemon::{Remover, parse},
+    daemon::Remover,
     docker::{DRIVER, Project, SERVICE},
     lab::{Done, Halt, Lab, refused, unless_refused},
     replica::host_id,

@@ -1,12 +1,11 @@
 //! Decides which networks return to Docker on every host after a prune.
 //!
-//! Release 0.4.0 doesn't read the mark, and removes a network of the plugin with its last claim. Newer hosts therefore
-//! claim such a network while it is kept, even if no container has used it, and don't release the claim at a prune.
+//! A claim holds the network's Docker configuration, such as its Compose labels. Every host therefore claims a kept
+//! network, even if no container has used it, and doesn't release the claim at a prune.
 
 use netnode_api::{compose::PROJECT_LABEL, networks::Network};
 
-use super::in_docker::can_be_mirrored;
-use crate::{cluster::Cluster, ids::ClusterId};
+use crate::{cluster::Cluster, docker::can_be_mirrored, ids::ClusterId};
 
 /// Why a network can't be kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +35,7 @@ pub fn check_keep(network: &Network) -> Result<(), KeepRefusal> {
 }
 
 /// Whether the network exists, and its mark applies. A network that has lost a name conflict must remain removable.
-pub(super) fn is_kept(cluster: &Cluster, id: &str) -> bool {
+pub(crate) fn is_kept(cluster: &Cluster, id: &str) -> bool {
     cluster.kept.contains(id)
         && cluster.network(&ClusterId::from(id)).is_some_and(|it| check_keep(it).is_ok())
 }
