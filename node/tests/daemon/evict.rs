@@ -7,6 +7,7 @@ use std::{
 };
 
 use netdb_tests::blocking::use_fast_detection;
+use netnode_api::evict::ExportAuthority;
 use serde_json::Value;
 
 use crate::harness::{Host, until};
@@ -82,18 +83,29 @@ fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_anoth
 #[test]
 fn key_and_passphrase_files_from_windows_are_accepted() {
     let host = Host::running("one");
-    // Only one byte order mark is stripped from a passphrase file. The second file therefore yields a passphrase that
-    // itself starts with a byte order mark, as for a key that release 0.1 exported from such a file.
-    for file in ["\u{feff}secret\r\n", "\u{feff}\u{feff}secret\r\n"] {
-        let exported = host.ctl_with("authority export --remove", &mut file.as_bytes(), None);
+    let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
+    let passphrase = "\u{feff}\r\nsecret\r\n";
+    for encode in [|text: &str| text.as_bytes().to_vec(), utf16] {
+        let exported =
+            host.ctl_with("authority export --remove", &mut encode(passphrase).as_slice(), None);
         let key = format!("\u{feff}\r\n{}\r\n  \r\n", exported.out.trim());
-        let incomplete = host.ctl_with("authority import", &mut key.as_bytes(), None);
+        let import = |text| host.ctl_with("authority import", &mut encode(text).as_slice(), None);
+        let incomplete = import(&key);
         assert!(incomplete.err.contains("on separate lines"), "{incomplete:?}");
-        let input: Vec<u8> =
-            key.encode_utf16().flat_map(u16::to_le_bytes).chain(*b"secret\n").collect();
-        let imported = host.ctl_with("authority import", &mut input.as_slice(), None);
+        let both = format!("{key}{passphrase}");
+        let imported = import(&both);
         assert_eq!(imported.code, 0, "{imported:?}");
     }
+}
+
+#[test]
+fn a_key_whose_passphrase_starts_with_a_byte_order_mark_can_be_imported() {
+    let host = Host::running("one");
+    let request = ExportAuthority { passphrase: "\u{feff}secret".to_owned() };
+    let exported = host.ask(host.client().export_authority(&request)).unwrap();
+    let input = format!("{}\nsecret\n", exported.text);
+    let imported = host.ctl_with("authority import", &mut input.as_bytes(), None);
+    assert_eq!(imported.code, 0, "{imported:?}");
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! The commands that evict hosts and manage the authority key, which signs evictions.
 
-use std::io::{BufRead, stdin};
+use std::io::{BufRead, Read, stdin};
 
 use netnode_api::{
     client::{Client, ClientError},
     error::Code,
     evict::{Authority, Evict, Evicted, ExportAuthority, ImportAuthority, TrustAuthority},
-    text_input::{BOM, LineReader},
+    text_input::{self, BOM},
 };
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 
@@ -171,18 +171,15 @@ fn summary(authority: &Authority) -> String {
 }
 
 async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> {
-    if io.terminal.interactive {
+    let (text, passphrase) = if io.terminal.interactive {
         write!(io.err, "Exported key: ")?;
         io.err.flush()?;
-    }
-    let mut lines = LineReader::new(&mut *io.input);
-    let text = read_secret(&mut lines)?.trim().to_owned();
-    let passphrase = if io.terminal.interactive {
-        read_without_echo(io, "Passphrase: ")?
+        (read_secret(io.input)?, read_without_echo(io, "Passphrase: ")?)
     } else {
-        read_secret(&mut lines)?
+        let mut input = text_input::reader(&mut *io.input);
+        (read_secret(&mut input)?, read_secret(&mut input)?)
     };
-    let mut request = ImportAuthority { text, passphrase };
+    let mut request = ImportAuthority { text: text.trim().to_owned(), passphrase };
     let problem = match client.import_authority(&request).await {
         Err(ClientError::Refused(problem)) if problem.code == Code::Invalid => problem,
         result => return Ok(result?),
@@ -199,12 +196,19 @@ async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> 
 
 /// Reads a key or passphrase, skipping blank lines. If the input has only blank lines, returns the last line that
 /// consists of whitespace, if any.
-fn read_secret(lines: &mut LineReader<impl BufRead>) -> Result<String, Failure> {
+fn read_secret(input: &mut dyn BufRead) -> Result<String, Failure> {
     let failed = |error| Failure::Failed(format!("failed to read standard input: {error}"));
     let mut secret = String::new();
     while secret.trim().is_empty() {
-        let line = lines.read_concatenated_line(MAX_LINE_BYTES).map_err(failed)?;
-        match line.trim_end_matches(['\r', '\n']) {
+        let mut line = Vec::new();
+        input.take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut line).map_err(failed)?;
+        if line.len() as u64 > MAX_LINE_BYTES {
+            let message = format!("a line of standard input is longer than {MAX_LINE_BYTES} bytes");
+            return Err(Failure::Failed(message));
+        }
+        let line = text_input::into_string(line).map_err(failed)?;
+        // After `cat KEY PASSPHRASE`, the second file's byte order mark is in the middle of the input.
+        match line.trim_start_matches(BOM).trim_end_matches(['\r', '\n']) {
             _ if line.is_empty() => break,
             "" => {}
             text => text.clone_into(&mut secret),
@@ -216,7 +220,7 @@ fn read_secret(lines: &mut LineReader<impl BufRead>) -> Result<String, Failure> 
 /// On a terminal, echo is disabled and the passphrase must be entered twice.
 fn read_new_passphrase(io: &mut Io<'_>) -> Result<String, Failure> {
     if !io.terminal.interactive {
-        return read_secret(&mut LineReader::new(&mut *io.input));
+        return read_secret(&mut text_input::reader(&mut *io.input));
     }
     let first = read_without_echo(io, "Passphrase: ")?;
     if read_without_echo(io, "Confirm passphrase: ")? != first {
@@ -241,4 +245,17 @@ fn read_without_echo(io: &mut Io<'_>, prompt: &str) -> Result<String, Failure> {
     writeln!(io.err)?;
     read?;
     Ok(line.trim_end_matches(['\r', '\n']).to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_over_the_line_limit_is_rejected() {
+        let longest = "x".repeat(usize::try_from(MAX_LINE_BYTES).unwrap());
+        assert_eq!(read_secret(&mut longest.as_bytes()).unwrap(), longest);
+        let error = read_secret(&mut format!("{longest}x").as_bytes()).unwrap_err();
+        assert!(error.to_string().contains("longer than 65536 bytes"), "{error}");
+    }
 }

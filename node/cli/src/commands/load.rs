@@ -68,6 +68,7 @@ pub(super) async fn load(
         }
     };
     let (keyless, extra_cells) = (lines.keyless, lines.extra_cells);
+    drop(lines);
     let loaded = sink.finish().await?;
     if json {
         print_json(io, &loaded)?;

@@ -81,9 +81,8 @@ fn read(path: &str) -> Option<String> {
     std::fs::metadata(path).ok().filter(|file| file.is_file() && path.starts_with('/'))?;
     let file = File::options().read(true).custom_flags(flags.bits()).open(path).ok()?;
     let mut bytes = Vec::new();
-    file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
-    let text = netnode_api::text_input::decode(&bytes);
-    Some(text.unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
+    netnode_api::text_input::reader(file.take(MAX_BYTES)).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// A YAML mapping or sequence that the parser has entered but not yet left.

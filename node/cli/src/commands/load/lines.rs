@@ -3,12 +3,12 @@
 //! Keys and values are arbitrary bytes. Line terminators and a leading byte order mark are stripped, and UTF-16
 //! is converted to UTF-8.
 
-use std::io::BufRead;
+use std::io::{BufRead, Read};
 
 use netnode_api::{
     Payload,
     rows::{Lifetime, LoadRow},
-    text_input::LineReader,
+    text_input,
 };
 use serde::Deserialize;
 
@@ -59,7 +59,7 @@ impl Occurrences {
 type Origin = (Option<String>, Option<String>, Option<Lifetime>);
 
 pub(super) struct Lines<'a> {
-    input: LineReader<&'a mut dyn BufRead>,
+    input: Box<dyn BufRead + 'a>,
     from: RowFormat,
     /// The file name prefix for error messages.
     source: String,
@@ -90,7 +90,7 @@ impl<'a> Lines<'a> {
         default_lifetime: Option<Lifetime>,
     ) -> Self {
         Self {
-            input: LineReader::new(input),
+            input: Box::new(text_input::reader(input)),
             from,
             source,
             number: 0,
@@ -155,8 +155,8 @@ impl<'a> Lines<'a> {
         loop {
             let before = record.len();
             let room = (limit + 1).saturating_sub(record.len() as u64);
-            record.extend(self.input.read_line(room).map_err(|error| error.to_string())?);
-            let read = record.len() - before;
+            let read = self.input.by_ref().take(room).read_until(b'\n', &mut record);
+            let read = read.map_err(|error| error.to_string())?;
             if record.is_empty() {
                 return Ok(None);
             }
