@@ -25,6 +25,7 @@
 //! | [`agreement`] | whether nodes hold the same rows |
 //! | [`effort`] | the amount of work in short and long runs |
 //! | [`markdown`] | code blocks in the manual |
+//! | [`metrics`] | parsing the Prometheus text format |
 //! | [`skips`] | reports of skipped tests |
 //!
 //! Each process ends with the value that holds it: it is killed by its own ID, and its files are
@@ -47,6 +48,7 @@ pub mod hosts;
 pub mod image;
 pub mod json_socket;
 pub mod markdown;
+pub mod metrics;
 pub mod namespaces;
 pub mod node;
 pub mod ping;

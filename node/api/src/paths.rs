@@ -152,6 +152,8 @@ pub const ROTATE_TOKEN: &str = "/v1/token/rotate";
 pub const STATS: &str = "/v1/stats";
 /// `GET` returns all metrics in the Prometheus text format 0.0.4.
 pub const METRICS: &str = "/v1/metrics";
+/// `GET` returns a list of [`Metric`](crate::metrics::Metric).
+pub const METRICS_JSON: &str = "/v1/metrics.json";
 /// `POST` reloads the settings and returns [`Reloaded`](crate::node::Reloaded).
 pub const RELOAD: &str = "/v1/reload";
 /// `POST` of a [`Rejoin`](crate::node::Rejoin) reconnects this member to its cluster and returns

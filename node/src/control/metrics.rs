@@ -1,13 +1,14 @@
-//! API handler that collects metrics from the daemon's components.
+//! API handlers that collect metrics from the daemon's components.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{
+    Json,
     extract::State,
     http::header,
     response::{IntoResponse, Response},
 };
-use netnode_api::endpoints::EndpointState;
+use netnode_api::{endpoints::EndpointState, metrics::Metric};
 use netnode_plan::numbers::usage::Level;
 
 use super::{Control, endpoints, problem::ApiError};
@@ -20,6 +21,17 @@ const LEVELS: [Level; 3] = [Level::Enough, Level::Filling, Level::Scarce];
 const KINDS: [&str; 3] = ["subnet", "pool", "vni"];
 
 pub(super) async fn metrics(State(control): State<Arc<Control>>) -> Result<Response, ApiError> {
+    let text = metrics::text(&snapshot(&control).await?);
+    Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response())
+}
+
+pub(super) async fn metrics_json(
+    State(control): State<Arc<Control>>,
+) -> Result<Json<Vec<Metric>>, ApiError> {
+    Ok(Json(metrics::json(&snapshot(&control).await?)))
+}
+
+async fn snapshot(control: &Control) -> Result<Snapshot, ApiError> {
     let mut fill: BTreeMap<(&str, Level), usize> = BTreeMap::new();
     for (what, percent) in control.networks.utilisation().await? {
         let kind = match what {
@@ -35,12 +47,11 @@ pub(super) async fn metrics(State(control): State<Arc<Control>>) -> Result<Respo
     let plane = DataPlaneStats {
         dns: control.dns.stats(),
         path_faults: control.endpoints.path_faults(),
-        endpoints: count_by_state(&control),
+        endpoints: count_by_state(control),
         unserved: control.services.count_unavailable().await?,
         ranges: ranges.collect(),
     };
-    let snapshot = Snapshot::ask(&control.db, plane, control.started.elapsed()).await?;
-    Ok(([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::text(&snapshot)).into_response())
+    Ok(Snapshot::ask(&control.db, plane, control.started.elapsed()).await?)
 }
 
 /// Counts endpoints by state. Every state is included, so that its gauge returns to 0 when empty.

@@ -86,6 +86,7 @@ fn cluster_routes() -> Vec<Route> {
         Route::new(&op::MEMBERS, admin::members),
         Route::new(&op::STATS, admin::stats),
         Route::new(&op::METRICS, metrics::metrics),
+        Route::new(&op::METRICS_JSON, metrics::metrics_json),
         Route::new(&op::DEBUG, debug::debug),
         Route::new(&op::DIFF, diff::diff),
         Route::new(&op::SETTINGS, admin::settings),

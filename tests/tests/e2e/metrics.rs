@@ -10,13 +10,14 @@ use anyhow::{Result, ensure};
 use netdb_tests::{
     agreement::wait_agreed,
     cluster::Cluster,
+    metrics::parse,
     node::{FAST_DETECTION, Node},
     rows::Table,
     wait::until,
 };
 use netnode_api::{
     keys::RotateToken,
-    metrics::{Kind, Metric, parse},
+    metrics::{Kind, Metric},
     node::MemberState,
 };
 use nix::sys::signal::Signal;
@@ -105,7 +106,7 @@ impl Watched {
     async fn look(&mut self, nodes: &[Node]) -> Result<()> {
         for node in nodes {
             let text = node.client().metrics().await?;
-            let metrics = parse(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
+            let metrics = parse(&text).unwrap_or_else(|error| panic!("{error:?}: {text}"));
             self.take(node.name(), &metrics);
         }
         Ok(())

@@ -41,6 +41,7 @@ use crate::{
     ipam::{Reclaim, Takeovers, Usage},
     keys::{Keys, RotateToken, Token},
     lb::VirtualAddress,
+    metrics::Metric,
     node::{Left, Member, Reloaded, Scope, Scopes, Stats, Status},
     operations::{self as op, Json, Method, Operation},
     rows::{Receipt, RowQuery, Table, Write},
@@ -445,6 +446,11 @@ impl Client {
     /// Returns the node's metrics in the Prometheus text format 0.0.4.
     pub async fn metrics(&self) -> Result<String, ClientError> {
         self.get_text(op::METRICS).await
+    }
+
+    /// Returns the node's metrics as structured data.
+    pub async fn metrics_json(&self) -> Result<Vec<Metric>, ClientError> {
+        self.call(op::METRICS_JSON).await
     }
 
     /// Compares the replicas of two members.

@@ -29,6 +29,7 @@ use crate::{
     ipam::{Reclaim, Takeovers, Usage, UsageQuery},
     keys::{Keys, RotateToken, Token},
     lb::{LbQuery, VirtualAddress},
+    metrics::Metric,
     networks::{CreateNetwork, Network, NetworkDetail, RemoveNetwork},
     node::{Left, Member, Rejoin, Rejoined, Reloaded, Scope, Scopes, Stats, Status},
     paths,
@@ -54,6 +55,8 @@ pub const STATS: Operation<(), (), Json<Stats>> =
     declare(Get, paths::STATS, "stats").summary("Get internal counters");
 pub const METRICS: Operation<(), (), MetricsText> =
     declare(Get, paths::METRICS, "metrics").summary("Get metrics in Prometheus text format");
+pub const METRICS_JSON: Operation<(), (), Json<Vec<Metric>>> =
+    declare(Get, paths::METRICS_JSON, "metricsJson").summary("Get metrics as JSON");
 pub const DEBUG: Operation<(), (), Json<Debug>> = declare(Get, paths::DEBUG, "debug")
     .summary("Get internal queues, timers and links for debugging");
 pub const DIFF: Operation<DiffQuery, (), Json<Diff>> =

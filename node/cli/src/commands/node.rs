@@ -7,8 +7,7 @@ mod status;
 mod tests;
 
 use netnode_api::{
-    client::{Client, ClientError},
-    metrics,
+    client::Client,
     node::{Change, Member, MemberState, Reloaded},
 };
 
@@ -39,13 +38,10 @@ pub(super) async fn stats(client: &Client, io: &mut Io<'_>, json: bool) -> Resul
 }
 
 pub(super) async fn metrics(client: &Client, io: &mut Io<'_>, json: bool) -> Result<(), Failure> {
-    let text = client.metrics().await?;
     if json {
-        let metrics = metrics::parse(&text);
-        let metrics = metrics.map_err(|error| ClientError::NotUnderstood(error.to_string()))?;
-        return print_json(io, &metrics);
+        return print_json(io, &client.metrics_json().await?);
     }
-    Ok(io.out.write_all(text.as_bytes())?)
+    Ok(io.out.write_all(client.metrics().await?.as_bytes())?)
 }
 
 pub(super) async fn reload(client: &Client, io: &mut Io<'_>, json: bool) -> Result<(), Failure> {

@@ -1,15 +1,17 @@
-//! Exports the node's metrics in the Prometheus text format.
+//! Exports the node's metrics in the Prometheus text format and as JSON.
 //!
 //! | module | purpose |
 //! | --- | --- |
 //! | `table` | the name, help text and source of every metric |
 //! | `text` | the Prometheus text format 0.0.4 |
+//! | `json` | the same samples as the control API's types |
 //! | `page` | generates `docs/reference/metrics.md` from the table |
 //!
 //! `prometheus-client` is not used, because it needs live counters or new descriptors for each scrape. Here
 //! the values come from snapshots, and the same table generates the reference. This module must not count
 //! anything itself: add new counters to the component where the event occurs.
 
+mod json;
 mod page;
 mod table;
 #[cfg(test)]
@@ -22,6 +24,7 @@ use netdb::{Info, KeysInfo, MemberInfo, NetDb, NetworkInfo, Stats, Stopped};
 use netnode_api::metrics::Kind;
 use netnode_plan::{host::paths::Cause, numbers::usage::Level};
 
+pub(crate) use json::json;
 pub(crate) use page::page;
 pub(crate) use text::{CONTENT_TYPE, text};
 
@@ -77,6 +80,47 @@ struct Metric {
     labels: &'static [&'static str],
     help: &'static str,
     read: ValueSource,
+}
+
+impl Metric {
+    fn series(&self, snapshot: &Snapshot) -> Vec<Series> {
+        let unlabelled = |suffix, value| Series { suffix, labels: Vec::new(), value };
+        match self.read {
+            ValueSource::One(read) => vec![unlabelled("", read(snapshot))],
+            ValueSource::Each(read) => {
+                let labelled = |(values, value): LabelledValue| {
+                    let labels = self.labels.iter().copied().zip(values).collect();
+                    Series { suffix: "", labels, value }
+                };
+                read(snapshot).into_iter().map(labelled).collect()
+            }
+            ValueSource::Times(read) => {
+                let times = read(snapshot);
+                let bucket = |bound, count: u64| Series {
+                    suffix: "_bucket",
+                    labels: vec![("le", bound)],
+                    value: count.into(),
+                };
+                let bounded = times
+                    .within()
+                    .map(|(bound, count)| bucket(MetricValue::from(bound).to_string(), count));
+                let totals = [
+                    bucket("+Inf".to_owned(), times.count()),
+                    unlabelled("_sum", times.sum().into()),
+                    unlabelled("_count", times.count().into()),
+                ];
+                bounded.chain(totals).collect()
+            }
+        }
+    }
+}
+
+/// One time series of a metric, with its current value.
+struct Series {
+    /// What follows the metric's name in a histogram.
+    suffix: &'static str,
+    labels: Vec<(&'static str, String)>,
+    value: MetricValue,
 }
 
 /// The source of a metric's values.

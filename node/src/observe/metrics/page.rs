@@ -8,6 +8,7 @@ const PAGE_HEADER: &str = "\
 netnode exports its metrics in the Prometheus text format. You can read them with `netdbctl metrics`, or with
 `GET /v1/metrics` on the control socket. To let Prometheus or an agent on the same host scrape them, set
 `metrics_listen = \"127.0.0.1:9740\"` and use `http://127.0.0.1:9740/metrics`. Only loopback addresses are accepted.
+For JSON, use `netdbctl metrics --json` or `GET /v1/metrics.json`.
 
 Counters are reset when netnode restarts. Each host reports its own view of the cluster. In the names of metrics and
 labels, `node` and `member` both mean a host. [Protocol](../internals/protocol.md) explains frames and streams.

@@ -7,7 +7,8 @@ use netdb::{
     MemberState, MembershipStats, MessageKind, Name, NodeId, NodeInfo, NodeStats, Queues,
     RotationStep, StorageState, StorageStats, Tallies, Times, TransportStats,
 };
-use netnode_api::metrics::{self, Sample};
+use netdb_tests::metrics;
+use netnode_api::metrics::Sample;
 use netnode_plan::host::paths::Cause;
 
 use super::{table::METRICS, *};
@@ -266,6 +267,12 @@ fn every_statistic_is_exported_as_exactly_one_metric() {
         let times = shown.iter().filter(|value| **value == number.to_string()).count();
         assert_eq!(times, 1, "{number} is not told once");
     }
+}
+
+#[test]
+fn json_has_the_same_content_as_the_prometheus_text() {
+    let snapshot = snapshot(&mut Numbers::default());
+    assert_eq!(json(&snapshot), metrics::parse(&text(&snapshot)).unwrap());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::fmt::{self, Write};
 
-use super::{Metric, MetricValue, Snapshot, ValueSource, table::METRICS};
+use super::{Metric, MetricValue, Series, Snapshot, table::METRICS};
 
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -21,30 +21,19 @@ pub(crate) fn text(snapshot: &Snapshot) -> String {
 }
 
 pub(super) fn write(out: &mut String, metric: &Metric, snapshot: &Snapshot) -> fmt::Result {
-    let Metric { name, kind, labels, help, read } = metric;
+    let Metric { name, kind, help, .. } = metric;
     writeln!(out, "# HELP {PREFIX}{name} {}", escape_help(help))?;
     writeln!(out, "# TYPE {PREFIX}{name} {}", kind.name())?;
-    match read {
-        ValueSource::One(read) => writeln!(out, "{PREFIX}{name} {}", read(snapshot)),
-        ValueSource::Each(read) => read(snapshot).iter().try_for_each(|(values, figure)| {
-            let pairs: Vec<String> = labels
-                .iter()
-                .zip(values)
-                .map(|(label, value)| format!("{label}=\"{}\"", escape_label(value)))
-                .collect();
-            writeln!(out, "{PREFIX}{name}{{{}}} {figure}", pairs.join(","))
-        }),
-        ValueSource::Times(read) => {
-            let times = read(snapshot);
-            for (bound, count) in times.within() {
-                let bound = MetricValue::from(bound);
-                writeln!(out, "{PREFIX}{name}_bucket{{le=\"{bound}\"}} {count}")?;
-            }
-            writeln!(out, "{PREFIX}{name}_bucket{{le=\"+Inf\"}} {}", times.count())?;
-            writeln!(out, "{PREFIX}{name}_sum {}", MetricValue::from(times.sum()))?;
-            writeln!(out, "{PREFIX}{name}_count {}", times.count())
+    for Series { suffix, labels, value } in metric.series(snapshot) {
+        write!(out, "{PREFIX}{name}{suffix}")?;
+        if !labels.is_empty() {
+            let pairs =
+                labels.iter().map(|(label, value)| format!("{label}=\"{}\"", escape_label(value)));
+            write!(out, "{{{}}}", pairs.collect::<Vec<_>>().join(","))?;
         }
+        writeln!(out, " {value}")?;
     }
+    Ok(())
 }
 
 impl fmt::Display for MetricValue {
