@@ -43,14 +43,16 @@ pub(crate) fn replace(path: &Path, json: &[u8], mode: u32) -> io::Result<()> {
     let length = json.len() as u64;
     grow_spare(path, length, mode);
     // Prefer a new file, because a backup program may still be reading the spare under its former name.
-    let prepare = |file: &File| allocate(file, length).or_else(only_if_full);
-    match files::replace_prepared(path, json, Fsync::FileAndDirectory, mode, prepare) {
+    let options = files::Options::new(Fsync::FileAndDirectory, mode);
+    let write = |file: &mut File| file.write_all(json);
+    let allocate_and_write = |file: &mut File| {
+        allocate(file, length).or_else(only_if_full)?;
+        write(file)
+    };
+    match files::replace_with(path, options, allocate_and_write) {
+        // Without a usable spare, the disk may still have room for the content alone.
         Err(error) if is_full(&error) => {
-            // The unfinished file holds the disk's last blocks, which the database may need.
-            let _ = fs::remove_file(path.with_added_extension("new"));
-            // Without a usable spare, the disk may still have room for the content alone.
-            overwrite_and_swap(path, json)
-                .or_else(|_| files::replace_with_mode(path, json, Fsync::FileAndDirectory, mode))
+            overwrite_and_swap(path, json).or_else(|_| files::replace_with(path, options, write))
         }
         replaced => replaced,
     }

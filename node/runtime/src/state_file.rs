@@ -3,7 +3,8 @@
 
 use std::{
     fmt::Display,
-    fs, io,
+    fs,
+    io::{self, Write},
     path::{Path, PathBuf},
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
@@ -175,7 +176,8 @@ impl StateFile {
         let written = if self.has_spare {
             spare::replace(&self.path, text, MODE)
         } else {
-            files::replace_with_mode(&self.path, text, Fsync::FileAndDirectory, MODE)
+            let options = files::Options::new(Fsync::FileAndDirectory, MODE);
+            files::replace_with(&self.path, options, |file| file.write_all(text))
         };
         written.map_err(|error| self.wrap_error(error))
     }

@@ -14,6 +14,7 @@ use netnode_api::{
     client::{Client, ClientError},
     doctor::Finding,
     endpoints::EndpointState,
+    files::{self, Fsync},
     networks::{CreateNetwork, Network, Resource},
 };
 use netnode_plan::host::links::HOST;
@@ -173,12 +174,9 @@ fn other_config(dir: &Path) -> Result<Option<(String, String)>, Failure> {
 
 /// Replaces a file atomically, together with its mode. This also works while the file is being executed.
 fn replace(path: &Path, mut content: impl Read, mode: u32) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut file = File::create(&temporary)?;
-    io::copy(&mut content, &mut file)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    file.sync_all()?;
-    // A file that is open for writing can't be executed.
-    drop(file);
-    fs::rename(temporary, path)
+    files::replace_with(path, files::Options::new(Fsync::File, mode), |file| {
+        io::copy(&mut content, file)?;
+        // The umask must not restrict the mode.
+        file.set_permissions(Permissions::from_mode(mode))
+    })
 }

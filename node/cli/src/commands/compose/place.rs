@@ -10,12 +10,12 @@ use std::{
     io::{self, Write},
     os::unix::fs::{MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
-    process,
 };
 
 use netnode_api::{
     client::Client,
     compose::{Placement, Projects},
+    files::{self, Fsync},
 };
 
 use super::{
@@ -240,23 +240,14 @@ impl<'a> Removal<'a> {
 /// Replaces a file atomically, and gives it to the owner of its directory.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let directory = File::open(path.parent().unwrap_or(Path::new(".")))?;
-    let temporary = path.with_added_extension(format!("{}.new", process::id()));
-    // Root writes to a user's directory here, so an existing file or link must not be opened.
-    let mut file = File::create_new(&temporary)?;
-    let mut complete = || {
-        let owner = directory.metadata()?;
+    let owner = directory.metadata()?;
+    let options = files::Options { fsync: Fsync::File, mode: FILE_MODE, is_directory_shared: true };
+    files::replace_with(path, options, |file| {
         // Only root can change the owner, and some file systems have neither owners nor modes.
-        let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
+        let _ = fchown(&*file, Some(owner.uid()), Some(owner.gid()));
         let _ = file.set_permissions(Permissions::from_mode(FILE_MODE));
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    if let Err(error) = complete() {
-        // The first error is the cause.
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
+        file.write_all(text.as_bytes())
+    })?;
     // The file is in place, even if its file system can't sync directories.
     let _ = directory.sync_all();
     Ok(())
