@@ -54,8 +54,8 @@ enum Command {
     One(lanes::one::Options),
     /// Fuzz the code that handles untrusted input; needs the nightly compiler
     Fuzz(fuzz::Options),
-    /// List everything public in the libraries, as docs/api.txt does
-    Api(api::Options),
+    /// List the public items of the library, as docs/api.txt does
+    Api,
     /// Run the lanes that CI adds to `test`: checks, the data plane, engines, the virtual machine, an upgrade
     Ci(lanes::Options),
 }
@@ -69,7 +69,7 @@ pub fn run() -> Result<ExitCode> {
         }
         Command::Dist(options) => dist::run(&options),
         Command::Bench { arguments } => bench(&arguments),
-        Command::Api(options) => api::run(&options),
+        Command::Api => api::run(),
         Command::Fuzz(options) => fuzz::run(&options),
         Command::Soak(options) => soak::run(&options),
         Command::Test(options) => lanes::run(Size::Quick, &options),

@@ -105,7 +105,7 @@ fn build(shell: &Shell, commit: &str, folder: &Path) -> Result<()> {
 }
 
 /// Extracts the released tree.
-fn export_commit(commit: &str, tree: &Path) -> Result<()> {
+pub(super) fn export_commit(commit: &str, tree: &Path) -> Result<()> {
     fs::create_dir_all(tree)?;
     let mut archive = Command::new("git");
     archive.args(["archive", commit]).current_dir(root()).stdin(Stdio::null());
