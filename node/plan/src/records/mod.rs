@@ -12,7 +12,7 @@
 //! | [`SERVICES`] | cluster network | cluster | service ID | [`ServiceRecord`] |
 //! | [`POOLS`] | cluster network | cluster | [`POOL4_KEY`], [`POOL6_KEY`] | [`Pool`] |
 //! | [`ROUTES`] | cluster network | owner | [`ROUTES_KEY`] | [`RoutesRecord`] |
-//! | [`FEATURES`] | cluster network | both | node ID | the newest supported [`Feature`] |
+//! | [`FEATURES`] | cluster network | both | node ID | the host's [`FEATURE_LEVEL`] |
 //! | [`LOST`] | cluster network | cluster | node ID | the node's name |
 //! | [`BORROWED`](crate::numbers::allocator::BORROWED) | cluster network | cluster | space, number, node ID | nothing |
 //! | [`DEPARTING`] | cluster network | owner | [`DEPARTING_KEY`] | nothing |
@@ -58,7 +58,7 @@ pub use endpoint::{
     EndpointError, EndpointRecord, MAX_ADDRESSES, MAX_ALIASES, MAX_SANDBOX, host_endpoint_name,
     is_for_host,
 };
-pub use features::{FEATURES, Feature};
+pub use features::{FEATURE_LEVEL, FEATURES};
 pub use id::{EndpointId, NetworkId, ParseIdError, ServiceId};
 pub use mac::{Mac, ParseMacError};
 pub use mesh::{

@@ -1,4 +1,4 @@
-//! Derives the [`Action`] of events that older releases recorded, on other hosts or in this host's events file.
+//! Derives the [`Action`] of events that older releases recorded in this host's events file.
 //!
 //! The strings here are what those releases wrote. They must not follow changes to the current wording.
 

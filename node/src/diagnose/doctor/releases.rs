@@ -5,7 +5,7 @@
 
 use netdb::{Lifetime, MemberInfo, MemberState, Stopped};
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::records::{FEATURES, Feature};
+use netnode_plan::records::{FEATURE_LEVEL, FEATURES};
 
 use super::{Inputs, fault};
 use crate::cluster::{
@@ -17,7 +17,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
     let rows = inputs.context.db.rows(cluster_filter(FEATURES, Lifetime::Owner, "")).await?;
     let entries = rows.iter().map(|(_, row)| &row.entry);
     let old =
-        entries.filter(|it| it.value.as_deref().is_some_and(|it| it < &Feature::ADVERTISED[..]));
+        entries.filter(|it| matches!(it.value.as_deref(), Some([level]) if *level < FEATURE_LEVEL));
     let old: Vec<_> = old.map(|it| (it.dot.writer.node, it.dot.writer.generation)).collect();
     let is_old = |it: &&MemberInfo| {
         it.state == MemberState::Alive && old.contains(&(it.member.id, it.member.generation))
