@@ -169,6 +169,46 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
 }
 
 #[tokio::test]
+async fn a_container_that_starts_before_dockers_api_is_blocked_if_any_table_has_a_rule() {
+    use crate::containers::access::{Joining, Policies};
+    for (table, is_blocked) in [("kept-policy-rules", true), ("policy-rules", true), ("x", false)] {
+        let (_folder, config) = host();
+        let mut overlay = linked_network();
+        overlay.settings.driver = "overlay".to_owned();
+        fs::write(&config.state, json!({ "networks": { "d1": overlay } }).to_string()).unwrap();
+        let (node, env) = (UnixListener::bind(&config.node).unwrap(), Env::new(config));
+        let row = json!({
+            "network": "_cluster", "table": table, "lifetime": "cluster", "key": "k", "value": "",
+            "dot": { "node": "a1", "generation": 1, "attachment": 1, "sequence": 1 },
+            "stamp_us": 0, "age_ms": 0, "state": "alive",
+        });
+        let daemon = async {
+            loop {
+                let (path, mut stream) = accept(&node).await;
+                let body = if path == paths::NETWORKS {
+                    "[]".to_owned()
+                } else if path.split(['?', '&']).any(|it| it == format!("table={table}")) {
+                    format!("{row}\n")
+                } else {
+                    String::new()
+                };
+                let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}", body.len());
+                stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+            }
+        };
+        let join = json!({ "NetworkID": "d1", "EndpointID": "e1", "SandboxKey": "/sandbox" });
+        let (join, endpoint) = (serde_json::from_value(join).unwrap(), Endpoint::default());
+        let (policies, joining) =
+            (Policies::default(), Joining { container: None, is_serving: false });
+        let policy = tokio::select! {
+            never = daemon => never,
+            policy = policies.admit(&env, &join, &endpoint, &joining) => policy.unwrap(),
+        };
+        assert_eq!(policy.is_some_and(|it| it.pending), is_blocked, "{table}");
+    }
+}
+
+#[tokio::test]
 async fn a_refused_endpoint_releases_its_reserved_addresses() {
     let (_folder, config) = host();
     let (node, plugin) = (UnixListener::bind(&config.node).unwrap(), Plugin::new(&config));

@@ -31,9 +31,9 @@ use crate::{
     tables,
 };
 
-/// The tables of rules from `netdbctl policy`.
-const RULES_TABLE: &str = "policy-rules";
-const KEPT_RULES_TABLE: &str = "kept-policy-rules";
+/// The tables of rules from `netdbctl policy`. A rule from older state may be only in the first, until it moves
+/// to the second.
+const RULE_TABLES: [&str; 2] = ["policy-rules", "kept-policy-rules"];
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,9 +78,7 @@ impl Policies {
             let mut policy = self.label_policy(env, id, labels).await.policy;
             check_other_networks(env, container, &policy).await?;
             self.remember_rules(env, id, labels, &policy).await?;
-            if tables::has_rows(env, RULES_TABLE).await?
-                || tables::has_rows(env, KEPT_RULES_TABLE).await?
-            {
+            if has_stored_rules(env).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
                 // Block all traffic of a starting container that has several networks until its rules are known. Docker
                 // gives it external connectivity (the gateway bridge) after the first `Join`, but its rules may belong
@@ -197,11 +195,20 @@ async fn check_other_networks(
 /// Whether any policy rules exist that might apply to this endpoint. Used when Docker's API can't tell which container
 /// the endpoint belongs to.
 async fn may_have_rules(env: &Env, endpoint: &Endpoint) -> Result<bool> {
-    if !env.state.snapshot().restricted.is_empty() || tables::has_rows(env, RULES_TABLE).await? {
+    if !env.state.snapshot().restricted.is_empty() || has_stored_rules(env).await? {
         return Ok(true);
     }
     let network = env.node.networks().await?.into_iter().find(|it| it.id == endpoint.network);
     Ok(network.is_some_and(|it| it.options.contains_key("isolate")))
+}
+
+async fn has_stored_rules(env: &Env) -> Result<bool> {
+    for table in RULE_TABLES {
+        if tables::has_rows(env, table).await? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Adds the container's name to the names by which policy rules match this endpoint, in case the endpoint itself has a
