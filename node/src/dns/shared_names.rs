@@ -24,7 +24,7 @@ pub(crate) type NamedSandboxes = BTreeMap<String, (String, Vec<NetworkId>)>;
 pub(crate) struct SharedName {
     pub(crate) name: String,
     pub(crate) now: Outcome,
-    /// The outcome once the container is recreated. It differs only for a container from before the upgrade.
+    /// The outcome once the container is recreated. It differs only for a container from release 0.4.0 or earlier.
     pub(crate) recreated: Outcome,
 }
 
@@ -101,8 +101,8 @@ impl Dns {
         all
     }
 
-    /// Lists the names whose answers change when a container from before the upgrade is recreated, each with the name
-    /// of that container.
+    /// Lists the names whose answers change when a container from release 0.4.0 or earlier is recreated, each with
+    /// the name of that container.
     pub(crate) fn switches(&self, sandboxes: &NamedSandboxes) -> Vec<(String, SharedName)> {
         let (mut contested, mut of_project) = (BTreeSet::new(), BTreeMap::<_, BTreeSet<_>>::new());
         self.store.for_each_network(|_, seat| {

@@ -73,7 +73,8 @@ pub struct LocalContainer {
     /// The names of a Compose service's container, each with the networks on which it is configured.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) project_names: BTreeMap<String, BTreeSet<String>>,
-    /// Whether DNS prefers the container's own project. It doesn't if the container is from before the upgrade.
+    /// Whether DNS prefers the container's own project. It doesn't for a container that was created under release
+    /// 0.4.0 or earlier.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) prefers_project: bool,
     /// The name, state and labels, in the form that is sent to other hosts.

@@ -35,7 +35,8 @@ impl<'a> Resolver<'a> {
         &self.container.name
     }
 
-    /// Whether the container keeps the DNS answers of the release under which it was created.
+    /// Whether the container was created under release 0.4.0 or earlier. It keeps the DNS answers of those releases until
+    /// it is recreated.
     pub fn predates_upgrade(&self) -> bool {
         !self.container.prefers_project
     }

@@ -33,8 +33,9 @@ pub struct Client<'a> {
     /// The sandbox's Compose project, and the service that has the name in that project, as far as this host's containers
     /// or placement show. That service counts even before it exists, and even if it is only on Docker's own networks.
     pub own: Owner<'a>,
-    /// Whether the container was created under a release that didn't prefer the client's project. Its data may be in
-    /// another project's database, so its answers must not change.
+    /// Whether the container was created under release 0.4.0 or earlier, which didn't prefer the client's project. Its
+    /// data may be in another project's database, so its answers must not change until it is recreated. They can't be
+    /// stored instead, because they depend on which services run at the time of each query.
     pub predates_upgrade: bool,
 }
 
@@ -182,7 +183,7 @@ impl Claims {
         let owner = if has_own || (!predates_upgrade && own.service.is_some()) {
             Some(own)
         } else if predates_upgrade && leads_to_containers() {
-            // Older releases answer with the containers of all projects.
+            // Such a client gets the containers of all projects.
             None
         } else {
             // A project that was renamed has a new service with the same data, which replaces the old service.

@@ -208,7 +208,7 @@ impl View<'_> {
     fn select<'a>(&'a self, name: &'a str) -> Option<Match<'a>> {
         let mut matches = self.matches(name);
         let mut best = matches.next()?;
-        // Older releases look further only if the first match is stopped or ambiguous.
+        // For a container from release 0.4.0 or earlier, look further only if the first match is stopped or ambiguous.
         if self.client.predates_upgrade
             && best.lookup.has_endpoints()
             && !best.lookup.selection.is_shared_alias()
