@@ -111,14 +111,14 @@ const OTHERS: [Break; 19] = [
         shows: "rotation",
     },
     Break {
-        what: "rules: a rule that the host which removed its network had missed is lost",
+        what: "rules: a host that has never seen a removed network lacks its rules",
         file: "node/plan/src/stored_rules/mod.rs",
         rule: "row.origin.existing().is_none().then(",
-        broken: "Tagged::decode(row.rule().network).is_some_and(|it| row.origin.existing().is_none() && it.occasion == Occasion::NetworkRemoval).then(",
+        broken: "(row.origin == Origin::Removed).then(",
         shows: "lifecycle",
     },
     Break {
-        what: "rules: an outdated host revives a removed rule when it recreates the network",
+        what: "rules: a removal misses an earlier addition that has not arrived",
         file: "node/plan/src/stored_rules/mod.rs",
         rule: "it.commanded_us >= row.commanded_us",
         broken: "it.commanded_us == u64::MAX",

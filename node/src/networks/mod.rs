@@ -147,6 +147,7 @@ impl Networks {
             names_file,
         };
         tasks::stateless("the repair of policy rules", &networks, Self::repair_rules);
+        tasks::stateless("the migration of policy rules", &networks, Self::migrate_rules);
         Ok(networks)
     }
 
@@ -268,7 +269,6 @@ impl Networks {
             self.change_local(id, move |local| local.set(id, None).map(|()| None)).await??;
             return Ok(id);
         }
-        self.move_rules(|stored, _| stored.before_removal(id)).await?;
         match self.table.delete(id.0).await {
             // A concurrent request has removed the network.
             Err(WriteError::Refused(WriteRefused::NotFound)) => {
@@ -282,7 +282,6 @@ impl Networks {
         for (space, _) in listed.record.spaces(id) {
             self.ipam.close(space, true).await?;
         }
-        self.move_rules(|stored, _| stored.after_removal(id)).await?;
         let kept = cluster_table(&self.db, netnode_docker::KEPT_TABLE).await?;
         delete_if_present(&kept, id.to_string().as_bytes()).await?;
         Ok(id)

@@ -14,6 +14,7 @@
 
 mod docker_rollback;
 mod load;
+mod rules;
 mod site;
 mod stored;
 mod streams;

@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{NetworkId, Record};
 
-/// Table of [`PolicyLabels`]. Earlier releases replicate it without decoding it.
+/// Table of [`PolicyLabels`].
 pub const ENDPOINT_POLICIES: &str = "endpoint-policies";
-/// Table whose keys are [`StoredRule`]s. Earlier releases replicate it without decoding it.
+/// The table of [bound rows](crate::stored_rules::Kind::Bound). Each key is a [`StoredRule`].
 pub const POLICY_RULES: &str = "policy-rules";
 /// The table that stores rules under the name of their network, so that they outlast it. Each key is a [`StoredRule`],
-/// and each value is the name. Earlier releases replicate the table without decoding it.
+/// and each value is the name.
 pub const KEPT_RULES: &str = "kept-policy-rules";
-/// The table that records the removals of rules. Earlier releases replicate it without decoding it.
+/// The table that records the removals of rules.
 pub const REMOVED_RULES: &str = "removed-policy-rules";
 /// Maximum length of a list of rules, in bytes.
 pub const MAX_RULES_LEN: usize = 4096;

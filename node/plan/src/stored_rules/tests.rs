@@ -1,6 +1,6 @@
 //! Tests the decisions on single replicas. The simulator's scenario `lifecycle` tests them with replication.
 
-use alloc::{borrow::ToOwned, vec};
+use alloc::{borrow::ToOwned, vec, vec::Vec};
 
 use super::*;
 use crate::records::{Direction, Driver, NetworkOptions};
@@ -40,20 +40,40 @@ impl Host {
         self.0.handle_network(id(network), Some(&record));
     }
 
-    fn up(&mut self, network: u8) {
-        self.write(|it, _| it.before_creation(id(network), &web()));
-        self.learn_of(network);
+    fn forget(&mut self, network: u8) {
+        self.0.handle_network(id(network), None);
     }
 
-    fn down(&mut self, network: u8) {
-        self.write(|it, _| it.before_removal(id(network)));
-        self.0.handle_network(id(network), None);
-        self.write(|it, _| it.after_removal(id(network)));
+    /// Stores a bound row, as an earlier release does. Only release 0.5.0 stores the time of the command.
+    fn bind(&mut self, network: u8, commanded_us: Option<u64>) {
+        let key = (Kind::Bound, rule(network).pop_first().unwrap());
+        let value = Some(commanded_us.map(|it| it.to_be_bytes().into()).unwrap_or_default());
+        self.write(|_, _| vec![vec![Write { key, value }]]);
+    }
+
+    fn times(&self, kind: Kind) -> Vec<u64> {
+        self.0.additions().filter(|it| it.key.0 == kind).map(|it| it.commanded_us).collect()
+    }
+
+    fn count(&self, kind: Kind) -> usize {
+        self.0.rows.keys().filter(|key| key.0 == kind).count()
+    }
+
+    fn has_nothing_to_write(&self) -> bool {
+        self.0.repairs(self.1).is_empty() && self.0.migration().is_empty()
+    }
+
+    fn with_bound_row(commanded_us: Option<u64>) -> Self {
+        let mut host = Self(StoredRules::default(), 10);
+        host.learn_of(1);
+        host.bind(1, commanded_us);
+        host.1 = 100;
+        host
     }
 
     fn with_rule() -> Self {
         let mut host = Self(StoredRules::default(), 1);
-        host.up(1);
+        host.learn_of(1);
         host.write(|it, now| it.add(&web(), &rule(1), now));
         host
     }
@@ -62,13 +82,11 @@ impl Host {
 #[test]
 fn a_rule_applies_to_a_recreated_network_without_any_write() {
     let mut host = Host::with_rule();
-    host.0.handle_network(id(1), None);
+    host.forget(1);
     assert_eq!(host.0.kept(), [(web(), rule(0))].into());
     host.learn_of(2);
     assert_eq!((host.0.applying(), host.0.kept().len()), (rule(2), 0));
-    host.write(StoredRules::repairs);
-    assert_eq!(host.0.applying(), rule(2));
-    assert_eq!(host.0.repairs(0), Batches::new());
+    assert!(host.has_nothing_to_write());
 }
 
 #[test]
@@ -76,8 +94,9 @@ fn a_removal_cancels_the_copies_that_an_outdated_host_makes_later() {
     let (mut remover, mut outdated) = (Host::with_rule(), Host::with_rule());
     remover.write(|it, now| it.remove(&web(), &rule(1), Reach::Earlier, now));
     outdated.1 = 100;
-    outdated.down(1);
-    outdated.up(2);
+    outdated.forget(1);
+    outdated.learn_of(2);
+    outdated.bind(2, outdated.times(Kind::Named).pop());
     outdated.0.rows.insert_all(&remover.0.rows);
     assert_eq!((outdated.0.applying().len(), outdated.0.kept().len()), (0, 0));
     outdated.write(StoredRules::repairs);
@@ -87,14 +106,91 @@ fn a_removal_cancels_the_copies_that_an_outdated_host_makes_later() {
 }
 
 #[test]
-fn an_interrupted_addition_survives_the_network_removal_of_an_outdated_host() {
+fn a_bound_row_applies_at_once_and_is_migrated_with_the_time_of_its_command() {
+    for (stored, expected) in [(Some(5), 5), (None, 11)] {
+        let mut host = Host::with_bound_row(stored);
+        assert_eq!(host.0.applying(), rule(1));
+        host.write(StoredRules::repairs);
+        assert_eq!(host.count(Kind::Named), 0, "an absent host may have deleted the bound row");
+        host.write(|it, _| it.migration());
+        assert_eq!([Kind::Named, Kind::Bound].map(|it| host.times(it)), [[expected]; 2]);
+        assert_eq!(host.0.applying(), rule(1));
+        assert!(host.has_nothing_to_write());
+    }
+}
+
+#[test]
+fn a_removal_cancels_a_later_migration_on_an_outdated_host() {
+    for reach in [Reach::Earlier, Reach::Known] {
+        let [mut remover, mut outdated] = [None; 2].map(Host::with_bound_row);
+        remover.write(|it, now| it.remove(&web(), &rule(1), reach, now));
+        outdated.1 = 200;
+        outdated.write(|it, _| it.migration());
+        remover.0.rows.insert_all(&outdated.0.rows);
+        assert_eq!((remover.0.applying().len(), remover.0.migration().len()), (0, 0));
+    }
+}
+
+#[test]
+fn the_bound_row_of_a_removed_network_survives_an_interruption_of_its_migration() {
+    let mut start = Host::with_bound_row(None);
+    start.forget(1);
+    start.learn_of(2);
+    let writes = start.0.repairs(start.1).concat();
+    for done in 0..=writes.len() {
+        let mut host = start.clone();
+        host.write(|_, _| vec![writes.iter().take(done).cloned().collect()]);
+        assert_eq!(host.0.applying(), rule(2));
+        host.write(StoredRules::repairs);
+        assert_eq!((host.times(Kind::Named), host.times(Kind::Bound)), (vec![11], vec![]));
+        host.0.removed.remove(&id(1));
+        assert_eq!(host.0.applying(), rule(2));
+    }
+}
+
+#[test]
+fn a_copy_is_neither_migrated_nor_deleted_while_its_network_exists() {
+    let mut host = Host::with_rule();
+    let time = host.times(Kind::Named).pop();
+    for network in 1..4 {
+        host.bind(network, time);
+        assert!(host.has_nothing_to_write());
+        host.forget(network);
+        host.learn_of(network + 1);
+        host.write(StoredRules::repairs);
+        assert_eq!((host.count(Kind::Named), host.times(Kind::Bound)), (1, vec![]));
+    }
+}
+
+#[test]
+fn the_placeholder_precedes_the_first_rule_and_lasts_as_long_as_any_rule() {
     let mut host = Host(StoredRules::default(), 1);
-    host.up(1);
-    host.write(|it, now| it.add(&web(), &rule(1), now).into_iter().take(1).collect());
-    assert_eq!(host.0.applying(), rule(1));
-    host.0.handle_network(id(1), None);
-    host.0.handle_row((Kind::Bound, rule(1).pop_first().unwrap()), None);
-    assert_eq!(host.0.kept(), [(web(), rule(0))].into());
+    host.learn_of(1);
+    host.write(|it, now| {
+        vec![it.add(&web(), &rule(1), now).concat().into_iter().take(1).collect()]
+    });
+    assert_eq!((host.count(Kind::Bound), host.0.applying().len(), host.0.kept().len()), (1, 0, 0));
+    let placeholder = host.0.rows.keys().next().cloned().unwrap();
+    host.write(|it, now| it.add(&web(), &rule(1), now));
+    host.forget(1);
+    // Another host has removed the only rule that it knew.
+    host.0.handle_row(placeholder, None);
+    host.write(StoredRules::repairs);
+    assert_eq!(host.count(Kind::Bound), 1);
+    host.write(|it, now| it.remove(&web(), &rule(0), Reach::Earlier, now));
+    host.write(StoredRules::repairs);
+    assert_eq!(host.count(Kind::Bound), 0);
+}
+
+#[test]
+fn adding_a_rule_spares_the_rows_of_networks_that_have_not_arrived() {
+    let mut host = Host::with_rule();
+    for network in 2..6 {
+        host.write(|it, now| it.add(&web(), &rule(network), now));
+    }
+    host.write(|it, now| it.add(&web(), &rule(1), now));
+    (2..6).for_each(|network| host.learn_of(network));
+    assert_eq!(host.0.applying(), (1..6).flat_map(rule).collect());
 }
 
 #[test]
@@ -110,7 +206,7 @@ fn two_networks_with_one_name_have_separate_rules() {
 #[test]
 fn removing_a_network_spares_an_earlier_rule_of_an_unknown_namesake() {
     let (mut other, mut remover) = (Host::with_rule(), Host(StoredRules::default(), 100));
-    remover.up(2);
+    remover.learn_of(2);
     remover.write(|it, now| it.add(&web(), &rule(2), now));
     remover.write(|it, now| it.remove(&web(), &rule(2), Reach::Known, now));
     other.0.rows.insert_all(&remover.0.rows);
@@ -131,14 +227,14 @@ fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
         let mut host = Host::with_rule();
         let first = host.0.rows.keys().find(|key| key.0 == Kind::Named).cloned().unwrap();
         for network in 1..40 {
-            host.down(network);
-            host.up(network + 1);
+            host.forget(network);
+            host.learn_of(network + 1);
             if adds_again {
                 host.write(|it, now| it.add(&web(), &rule(network + 1), now));
             }
             assert_eq!(host.0.applying(), rule(network + 1));
             assert!(host.0.rows.contains_key(&first), "an absent host has only this row");
-            assert!(host.0.rows.len() <= 5, "{:?}", host.0.rows);
+            assert!(host.0.rows.len() <= 4, "{:?}", host.0.rows);
         }
     }
 }
@@ -155,7 +251,7 @@ fn a_removal_expires_after_90_days() {
 #[test]
 fn only_removed_networks_with_rules_are_remembered_beyond_the_limit() {
     let mut host = Host::with_rule();
-    host.0.handle_network(id(1), None);
+    host.forget(1);
     for number in 0..2 * MAX_REMOVED_NAMES as u128 {
         host.0.remember(NetworkId(number.to_be_bytes()), web());
     }

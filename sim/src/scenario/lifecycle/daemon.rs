@@ -44,7 +44,6 @@ impl Lab<'_> {
             },
             created_us: self.now_us(host),
         };
-        self.rules_before_creation(host, id, &record.name)?;
         self.history.creating(host, id, &wanted.name);
         self.write(host, NETWORKS, &id.to_string(), Some(&written(&record)))?;
         let created = self.replica(host).cluster.network(&id.to_string().as_str().into()).cloned();
@@ -59,10 +58,8 @@ impl Lab<'_> {
         };
         let is_provisional = name.as_str().starts_with(PROVISIONAL_PREFIX);
         self.check_unused(host, id, remover == Remover::Docker && !is_provisional)?;
-        self.rules_before_removal(host, id)?;
         self.history.removing(id);
         self.write(host, NETWORKS, network, None)?;
-        self.rules_after_removal(host, id)?;
         if remover == Remover::User {
             self.remove_rules_of(host, &replica, (id, &name))?;
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::compose::{Instance, OnHost, Projects};
 use netnode_lifecycle::ids::DockerId;
-use netnode_plan::{records::NetworkId, stored_rules::Kind};
+use netnode_plan::records::NetworkId;
 
 use super::{
     docker::{Project, SERVICE},
@@ -214,18 +214,7 @@ impl Lab<'_> {
             })?;
         }
         self.check_holder(host)?;
-        // A bound row that arrives alone can be followed at once by its deletion, before the named row arrives.
-        let is_named = |(project, rule): &Rule| {
-            let mut named = replica
-                .rule_rows
-                .iter()
-                .filter(|((kind, it), _)| *kind == Kind::Named && it.rule == *rule);
-            named.any(|(_, row)| {
-                row.name.as_ref().is_some_and(|it| it.as_str() == project.network())
-            })
-        };
-        let known = rules.into_iter().filter(is_named);
-        self.history.known.extend(known.map(|rule| (host, rule)));
+        self.history.known.extend(rules.into_iter().map(|rule| (host, rule)));
         self.history.learned.extend(replica.tables.catalog().iter().map(|(id, _)| (host, id)));
         Ok(())
     }

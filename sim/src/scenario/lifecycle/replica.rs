@@ -13,7 +13,7 @@ use netnode_lifecycle::{
 };
 use netnode_plan::{
     records::{NETWORKS, NetworkId, NetworkRecord, StoredRule},
-    stored_rules::{Key, Kind, Row},
+    stored_rules::{Kind, Row},
     tables::{RowChange, cache::TableCache, catalog::Listed},
 };
 use serde::de::DeserializeOwned;
@@ -28,8 +28,6 @@ pub(super) struct Replica {
     pub(super) cluster: Cluster,
     /// The networks whose rows this host wrote.
     pub(super) created_here: BTreeSet<ClusterId>,
-    /// The rows of rules.
-    pub(super) rule_rows: Vec<(Key, Row)>,
 }
 
 pub(super) fn host_id(host: usize) -> HostId {
@@ -112,7 +110,6 @@ impl Replica {
                 let kind = Kind::ALL.into_iter().find(|it| it.table() == table)?;
                 let key = (kind, StoredRule::from_key(&bytes_of(key.as_bytes())?)?);
                 let row = Row::decode(&key, &bytes_of(value)?, entry.at);
-                self.rule_rows.push((key.clone(), row.clone()));
                 self.tables.handle_row(RowChange::Rule(key, Some(row)), writer);
             }
         }

@@ -56,23 +56,6 @@ impl Lab<'_> {
         replica.tables.rules().kept().remove(name).into_iter().flatten().map(|it| it.rule).collect()
     }
 
-    pub(super) fn rules_before_creation(
-        &mut self,
-        host: usize,
-        id: NetworkId,
-        name: &Name,
-    ) -> Done {
-        self.change_rules(host, |it, _| it.before_creation(id, name))
-    }
-
-    pub(super) fn rules_before_removal(&mut self, host: usize, id: NetworkId) -> Done {
-        self.change_rules(host, |it, _| it.before_removal(id))
-    }
-
-    pub(super) fn rules_after_removal(&mut self, host: usize, id: NetworkId) -> Done {
-        self.change_rules(host, |it, _| it.after_removal(id))
-    }
-
     /// Removes the rules of a network that a user has removed. `before` is the replica from before that removal.
     pub(super) fn remove_rules_of(
         &mut self,
