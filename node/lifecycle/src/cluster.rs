@@ -45,8 +45,8 @@ pub struct Cluster {
     pub claims: Vec<Claim>,
     /// The claims of hosts that have left the cluster or expired.
     pub departed_claims: Vec<Claim>,
-    /// The networks that Podman has on any host.
-    pub on_podman: BTreeSet<ClusterId>,
+    /// The networks that Podman has, each with its host.
+    pub on_podman: BTreeSet<(ClusterId, HostId)>,
     /// The networks that have a row in [`KEPT_TABLE`]. Some of them may no longer exist.
     pub kept: BTreeSet<ClusterId>,
     /// The projects of `netdbctl compose`.
@@ -76,8 +76,10 @@ impl Cluster {
         let (network, host) = key.split_once('/').unwrap_or((key, ""));
         let has_departed = self.is_synced && !members.contains(host);
         match table {
-            KEPT_TABLE => drop(self.kept.insert(network.into())),
-            PODMAN_CLAIMS_TABLE if !has_departed => drop(self.on_podman.insert(network.into())),
+            KEPT_TABLE => self.kept.extend([network.into()]),
+            PODMAN_CLAIMS_TABLE if !has_departed => {
+                self.on_podman.extend([(network.into(), host.into())])
+            }
             CLAIMS_TABLE => {
                 let Ok(spec) = serde_json::from_slice(value) else { return };
                 let list = if has_departed { &mut self.departed_claims } else { &mut self.claims };

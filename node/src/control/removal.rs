@@ -124,7 +124,7 @@ async fn decide(
 ) -> Result<Verdict, ApiError> {
     // Only these rows can take long to get, so they are read first. They add nothing until a host has responded.
     let mut endpoint_owners = BTreeSet::new();
-    if responses.values().any(|it| *it == Contact::Idle) {
+    if responses.values().any(|it| *it != Contact::Absent) {
         endpoint_owners = control.endpoints.rows.nodes_on(id).await?;
     }
     let has_devices = control.devices.exist_on(original_id(id, &listed.record)).await?;

@@ -71,7 +71,7 @@ fn a_network_with_other_settings_is_replaced_only_if_no_docker_uses_it() {
     );
     let after_down = Applicant { removed: &["n".into()].into(), ..unknown };
     assert!(matches!(decide(&cluster, after_down), Ok(Admission::Replace { .. })));
-    cluster.on_podman.insert("n".into());
+    cluster.on_podman.insert(("n".into(), "b".into()));
     assert!(matches!(decide(&cluster, applicant), Ok(Admission::Request { .. })));
 }
 
@@ -96,7 +96,7 @@ fn a_network_that_remains_for_an_unreachable_host_does_not_reserve_its_subnet() 
     cluster.networks.push(in_use);
     assert_eq!(count(&cluster), 0);
     cluster.networks.pop();
-    cluster.on_podman.insert("n".into());
+    cluster.on_podman.insert(("n".into(), "b".into()));
     assert_eq!(count(&cluster), 0);
     assert_eq!(decide(&cluster, renamed), Err(Refusal::SubnetTaken("web".into())));
 }

@@ -97,7 +97,7 @@ fn a_claim_is_released_even_if_netnode_was_killed_after_docker_removed_the_netwo
     assert_eq!(host.steps(), [Step::Unclaim("n".into(), "a".into())]);
     host.cluster.claims.clear();
     assert_eq!(host.steps(), [Step::RemoveFromCluster("n".into())]);
-    host.cluster.on_podman.insert("n".into());
+    host.cluster.on_podman.insert(("n".into(), "b".into()));
     assert_eq!(host.steps(), []);
 }
 

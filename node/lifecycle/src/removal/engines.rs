@@ -1,5 +1,5 @@
 //! Finds the container engines and commands that need a network, whether or not it has endpoints. They keep the Docker
-//! plugin from removing the network, but not the user.
+//! plugin from removing the network. The user can remove it anyway, once their hosts have responded.
 
 use netnode_api::{
     compose::PROJECT_LABEL,
@@ -16,12 +16,22 @@ pub enum Need {
     Manual,
     /// The user has run `netdbctl network keep`.
     Kept,
-    /// This host's Docker has created or used the network, and still has it.
+    /// Docker on the given host has created or used the network, and still has it.
     Docker(HostId),
-    /// This host takes part in the network's project of `netdbctl compose`.
+    /// The given host takes part in the network's project of `netdbctl compose`.
     Project(HostId),
-    /// Podman has the network on some host.
-    Podman,
+    /// Podman on the given host has used the network.
+    Podman(HostId),
+}
+
+impl Need {
+    /// The host that can start a container on the network at any time, even before it learns of a removal.
+    pub(super) fn into_host(self) -> Option<HostId> {
+        match self {
+            Self::Manual | Self::Kept => None,
+            Self::Docker(host) | Self::Project(host) | Self::Podman(host) => Some(host),
+        }
+    }
 }
 
 /// Lists everything that needs a network, according to this host's replica.
@@ -35,13 +45,14 @@ pub(crate) fn needs<'a>(
         || (intent == RemovalIntent::Unused && network.labels.contains_key(PROJECT_LABEL));
     let claims = cluster.claims_of(&network.id).map(|it| Need::Docker(it.host.clone()));
     let participants = cluster.projects.users_of(&network.id);
+    let on_podman = cluster.on_podman.iter().filter(|it| it.0 == network.id);
     (!is_for_docker)
         .then_some(Need::Manual)
         .into_iter()
         .chain(is_kept(cluster, &network.id).then_some(Need::Kept))
         .chain(claims)
         .chain(participants.map(|it| Need::Project(it.host_id.as_str().into())))
-        .chain(cluster.on_podman.contains(&*network.id).then_some(Need::Podman))
+        .chain(on_podman.map(|it| Need::Podman(it.1.clone())))
 }
 
 pub(super) fn refusal(evidence: &Evidence<'_>, intent: RemovalIntent) -> Option<Refusal> {

@@ -98,8 +98,14 @@ pub fn decide(evidence: &Evidence<'_>, request: RemoveNetwork) -> Verdict {
         let removal = Verdict::Remove { despite: Vec::new() };
         return known_use(evidence, request).map_or(removal, Verdict::Refuse);
     }
+    // A host that shuts down withdraws the rows of its endpoints, but its engine restarts the containers at boot.
+    let with_engines: BTreeSet<_> = needs(evidence.cluster, evidence.network, request.intent)
+        .filter_map(Need::into_host)
+        .collect();
     let mut suspects = evidence.hosts_with(Contact::Absent);
-    suspects.retain(|host| evidence.traces.may_have_endpoints(host, request.intent));
+    suspects.retain(|it| {
+        with_engines.contains(it) || evidence.traces.may_have_endpoints(it, request.intent)
+    });
     let is_doubtful = !suspects.is_empty() && !request.force;
     let refusal = engines::refusal(evidence, request.intent)
         .or_else(|| known_use(evidence, request))

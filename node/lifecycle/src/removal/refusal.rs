@@ -63,7 +63,7 @@ fn describe(need: &Need, name_of: impl Fn(&HostId) -> String) -> String {
         Need::Kept => "it was marked with `netdbctl network keep`".to_owned(),
         Need::Docker(host) => format!("Docker on {} uses it", name_of(host)),
         Need::Project(host) => format!("{} takes part in its Compose project", name_of(host)),
-        Need::Podman => "Podman has used it".to_owned(),
+        Need::Podman(host) => format!("Podman on {} has used it", name_of(host)),
     }
 }
 

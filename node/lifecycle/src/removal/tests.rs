@@ -6,7 +6,10 @@ use RemovalIntent::{Replaced, Requested, Unused};
 use netnode_api::compose::PROJECT_LABEL;
 
 use super::*;
-use crate::{cluster::tests::network, docker::MANAGED_LABEL};
+use crate::{
+    cluster::{CLAIMS_TABLE, tests::network},
+    docker::MANAGED_LABEL,
+};
 
 const REMOVE: Verdict = Verdict::Remove { despite: Vec::new() };
 
@@ -96,6 +99,19 @@ fn the_traces_that_keep_a_network_for_an_absent_host_depend_on_the_intent() {
 }
 
 #[test]
+fn the_user_must_wait_for_a_host_whose_docker_may_restart_a_container_at_boot() {
+    let mut cluster = synced(&network("n1", "web", "other"));
+    let traces = Traces { remembered: only_b(), range_owners: only_b(), ..Traces::default() };
+    cluster.add_row(CLAIMS_TABLE, b"n1/b", b"{}", &only_b());
+    let shut_down = Evidence { traces, ..evidence(&cluster, Contact::Absent) };
+    assert_eq!(
+        decide(&shut_down, request(Requested)),
+        Verdict::Refuse(Refusal::AbsentHosts(only_b()))
+    );
+    assert_eq!(decide(&evidence(&cluster, Contact::Idle), request(Requested)), REMOVE);
+}
+
+#[test]
 fn devices_and_services_keep_a_network_even_against_force() {
     let cluster = synced(&network("n1", "web", MANAGED_LABEL));
     let forced = RemoveNetwork { force: true, ..request(Requested) };
@@ -116,7 +132,10 @@ fn only_the_user_removes_a_network_that_is_needed_or_whose_users_are_unknown() {
     for (cluster, refusal) in [
         (synced(&network("n1", "web", "other")), needed(Need::Manual)),
         (Cluster { kept: ["n1".into()].into(), ..managed.clone() }, needed(Need::Kept)),
-        (Cluster { on_podman: ["n1".into()].into(), ..managed.clone() }, needed(Need::Podman)),
+        (
+            Cluster { on_podman: [("n1".into(), "b".into())].into(), ..managed.clone() },
+            needed(Need::Podman("b".into())),
+        ),
         (Cluster { is_synced: false, ..managed }, Refusal::NotSynced),
     ] {
         for intent in [Unused, Replaced] {

@@ -9,10 +9,10 @@ use crate::ids::HostId;
 /// The hosts that have each kind of row about one network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traces {
-    /// The hosts whose `Owner` rows this host still has. It forgets them after a day, when it restarts, and when their
-    /// owner shuts down. The remaining fields, apart from `attached`, come from persistent rows.
+    /// The hosts whose `Owner` rows this host still has. It forgets them after a day, and when it restarts. The
+    /// remaining fields, apart from `attached`, come from persistent rows.
     pub remembered: BTreeSet<HostId>,
-    /// The hosts that were replicating the network's tables, which each host with an endpoint does.
+    /// The hosts that were replicating the network's tables, which a host with an endpoint does until it shuts down.
     pub attached: BTreeSet<HostId>,
     /// The hosts that say that their only endpoints on the network are for `host_access` or for devices.
     pub host_only: BTreeSet<HostId>,
