@@ -151,6 +151,7 @@ const LISTED: &[Scenario] = &[
     shared_names::SCENARIO,
     containers::SCENARIO,
     lifecycle::SCENARIO,
+    lifecycle::REMOVAL,
     churn::SCENARIO,
 ];
 

@@ -7,20 +7,26 @@
 //! | --- | --- |
 //! | `lab` | the hosts, their writes, and the faults that interrupt them |
 //! | `replica` | one host's decoded rows |
-//! | `daemon`, `rules` | networks and policy rules in the control API |
+//! | `daemon`, `rules`, `removal` | networks, policy rules and the removal of networks in the control API |
+//! | `endpoints` | the rows that show a host's use of a network |
 //! | `plugin`, `docker` | the Docker plugin, and Docker with Compose |
 //! | `steps` | the users' commands |
-//! | `laws` | the invariants |
+//! | `laws`, `safeguards` | the invariants |
+//! | `absences` | the scenario `removal` |
 //! | `story` | the steps for a replay |
 #![allow(clippy::indexing_slicing, reason = "the indices are those of the world's hosts")]
 
+mod absences;
 mod daemon;
 mod docker;
+mod endpoints;
 mod lab;
 mod laws;
 mod plugin;
+mod removal;
 mod replica;
 mod rules;
+mod safeguards;
 mod steps;
 pub mod story;
 
@@ -28,7 +34,8 @@ use std::time::Duration;
 
 use self::{
     docker::{Project, SERVICE},
-    lab::{Fault, Lab},
+    lab::{Fault, Files, Lab},
+    removal::Responses,
     steps::{Action, RULES, Step},
 };
 use super::Scenario;
@@ -43,6 +50,14 @@ pub(super) const SCENARIO: Scenario = Scenario {
     nodes: 3,
     tune,
     run,
+};
+
+pub(super) const REMOVAL: Scenario = Scenario {
+    name: "removal",
+    about: "a network is removed or replaced only if no host needs it, even if that host is absent or slow",
+    nodes: 3,
+    tune,
+    run: absences::run,
 };
 
 const ROUNDS: usize = 5;
@@ -60,6 +75,7 @@ fn tune(options: &mut Options) {
 fn run(world: &mut World) -> Outcome {
     let mut lab = Lab::start(world)?;
     lab.has_named_volume = lab.world.draws.index(2) == 0;
+    let mut backup = None;
     for round in 0..ROUNDS {
         for _ in 0..STEPS_PER_ROUND {
             if lab.world.draws.index(4) == 0 {
@@ -68,7 +84,9 @@ fn run(world: &mut World) -> Outcome {
             take_random_step(&mut lab)?;
         }
         lab.converge()?;
-        change_installation(&mut lab)?;
+        if lab.world.draws.index(3) != 0 {
+            back_up_or_restore(&mut lab, &mut backup)?;
+        }
         if round == DATA_ROUND && lab.has_named_volume {
             start_elsewhere_after_down(&mut lab)?;
         }
@@ -86,7 +104,14 @@ fn take_random_step(lab: &mut Lab<'_>) -> Outcome {
         let fault = [Fault::Kill, Fault::Partition][lab.world.draws.index(2)];
         lab.hosts[host].fault = Some((lab.world.draws.index(5), fault));
     }
+    if lab.world.draws.index(4) == 0 {
+        lab.responses = [Responses::Late, Responses::Lossy][lab.world.draws.index(2)];
+        let action = [Action::Up, Action::Attach, Action::Keep(true)][lab.world.draws.index(3)];
+        let other = lab.world.draws.index(lab.hosts.len());
+        lab.concurrent_step = Some(Step { host: other, project: Project::Blog, action });
+    }
     lab.take(step)?;
+    (lab.responses, lab.concurrent_step) = (Responses::Prompt, None);
     let pause = [0, 5, 1_000][lab.world.draws.index(3)];
     lab.pass(Duration::from_millis(pause))
 }
@@ -151,8 +176,8 @@ fn start_elsewhere_after_down(lab: &mut Lab<'_>) -> Outcome {
     for host in 0..lab.hosts.len() {
         lab.take(step(host, Action::Down))?;
     }
-    for (host, action) in [(first, Action::Compose), (other, Action::Compose), (first, Action::Up)]
-    {
+    let place = Action::Place { has_db: true };
+    for (host, action) in [(first, place), (other, place), (first, Action::Up)] {
         lab.take(step(host, action))?;
         lab.pass(Duration::from_secs(1))?;
     }
@@ -196,24 +221,29 @@ fn recreate_without_a_rule(lab: &mut Lab<'_>) -> Outcome {
     lab.converge()
 }
 
-/// Usually takes or restores a backup. No write is lost, because the hosts agree.
-fn change_installation(lab: &mut Lab<'_>) -> Outcome {
-    let host = lab.world.draws.index(lab.hosts.len());
-    match lab.world.draws.index(3) {
-        0 | 1 => lab.back_up_or_restore(host),
-        _ => Ok(()),
+/// Takes or restores a backup. No write is lost, because the hosts agree.
+fn back_up_or_restore(lab: &mut Lab<'_>, backup: &mut Option<(usize, Files)>) -> Outcome {
+    let Some((host, files)) = backup.take() else {
+        let host = lab.world.draws.index(lab.hosts.len());
+        *backup = Some((host, lab.back_up(host)));
+        return Ok(());
+    };
+    if lab.world.draws.index(2) == 0 {
+        lab.world.partition(&[vec![host]]);
     }
+    lab.restore(host, files)
 }
 
 /// Removes both projects from all hosts while the hosts are apart. Nothing may remain.
 fn clean_up(lab: &mut Lab<'_>) -> Outcome {
     let hosts = 0..lab.hosts.len();
-    // A network that is kept apart from its namesake has rules of its own, and is found by name once that one is gone.
+    // A network with an older namesake has rules of its own, and is found by name once that one is gone.
     for _ in 0..=lab.hosts.len() {
         for (project, rule) in Project::ALL.into_iter().flat_map(|it| RULES.map(|rule| (it, rule)))
         {
             lab.remove_rule_everywhere(project, rule)?;
         }
+        lab.end_uses_besides_containers()?;
         lab.converge()?;
         lab.world.partition(&hosts.clone().map(|host| vec![host]).collect::<Vec<_>>());
         for host in hosts.clone() {

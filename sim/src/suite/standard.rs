@@ -21,8 +21,8 @@ pub const LOSSES: [u32; 3] = [0, 5, 20];
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The scenarios besides `churn` that choose their steps at random, and therefore run with several seeds.
-const RANDOM: [&str; 6] =
-    ["address-reuse", "containers", "forgeries", "lifecycle", "routers", "shared-names"];
+const RANDOM: [&str; 7] =
+    ["address-reuse", "containers", "forgeries", "lifecycle", "removal", "routers", "shared-names"];
 /// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
 

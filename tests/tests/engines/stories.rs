@@ -32,8 +32,6 @@ use crate::{
 const UNEDITED_FILE: &str = r#"services: { db: { image: bb, stop_signal: KILL, volumes: ["data:/data"] } }
 volumes: { data: {} }
 "#;
-/// The line that the file of the project `blog` has in addition.
-const NETWORK: &str = r#"networks: { default: { driver: netnode, ipam: { driver: "null" } } }"#;
 /// After a partition, the plugin can take 30 seconds to try again to remove an unused network.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(1);
 const PROJECT_LABEL: &str = "com.docker.compose.project";
@@ -48,8 +46,8 @@ struct Step {
     host: usize,
     action: Action,
     project: Option<String>,
-    /// An ingress rule for the subject `any`, as `CLIENT:PORTS`.
-    rule: Option<String>,
+    /// An ingress rule for the subject `any`, as `CLIENT:PORTS`, or the subnet of an edited file.
+    argument: Option<String>,
     /// Whether the step's command exits with 0.
     succeeds: bool,
     /// The state of each host once the step has settled.
@@ -63,12 +61,18 @@ enum Action {
     Stop,
     Down,
     Prune,
+    Edit,
     Compose,
+    Place,
     Undo,
     Promote,
     AllowCopies,
     PolicyAdd,
     PolicyRm,
+    Keep,
+    KeepOff,
+    Attach,
+    Detach,
     Restart,
     Partition,
     Heal,
@@ -99,8 +103,9 @@ async fn real_docker_reaches_the_states_that_the_simulator_predicts() {
         let mut replay = Replay::new(engines, &story).await;
         let mut history = String::new();
         for (step, number) in story.steps.iter().zip(1..) {
-            let Step { host, action, project, rule, .. } = step;
-            let arguments = [project, rule].map(|it| it.as_deref().unwrap_or_default()).join(" ");
+            let Step { host, action, project, argument, .. } = step;
+            let arguments =
+                [project, argument].map(|it| it.as_deref().unwrap_or_default()).join(" ");
             writeln!(history, "{number:3}. host {host}: {action:?} {}", arguments.trim()).unwrap();
             if let Err(error) = replay.take(step).await {
                 panic!("NETDB_SEED={seed} differs from the model after\n{history}{error:#}");
@@ -135,7 +140,7 @@ impl Replay {
     async fn new(mut engines: Engines, story: &Story) -> Self {
         let [a, b] = &engines.machines[..] else { panic!("two hosts") };
         save([a, b], "shop/compose.yml", UNEDITED_FILE);
-        save([a, b], "blog/compose.yml", &format!("{UNEDITED_FILE}{NETWORK}"));
+        save([a, b], "blog/compose.yml", &blog_file(None));
         if story.steps.iter().any(|step| step.action == Action::Partition) {
             use_fast_detection(&mut engines).await;
         }
@@ -227,16 +232,30 @@ impl Replay {
     }
 }
 
+/// The file of the project `blog`, whose network has netnode's driver.
+fn blog_file(subnet: Option<&str>) -> String {
+    let ipam = subnet.map_or_else(
+        || r#"driver: "null""#.into(),
+        |it| format!("driver: netnode, config: [subnet: {it}]"),
+    );
+    format!("{UNEDITED_FILE}networks: {{ default: {{ driver: netnode, ipam: {{ {ipam} }} }} }}")
+}
+
 /// Returns the shell command of a step.
 fn command(step: &Step) -> Result<String> {
     let network = || step.project.as_ref().map(|it| format!("{it}_default")).context("no project");
-    let rule = || step.rule.as_deref().context("no rule");
+    let rule = || step.argument.as_deref().context("no rule");
     Ok(match step.action {
         Action::Up => "docker compose up -d --force-recreate".into(),
         Action::Stop => "docker compose stop".into(),
         Action::Down => "docker compose down".into(),
         Action::Prune => "docker network prune -f".into(),
+        Action::Edit => {
+            let file = blog_file(step.argument.as_deref());
+            format!("docker compose down && echo '{file}' > compose.yml")
+        }
         Action::Compose => "netdbctl compose".into(),
+        Action::Place => "netdbctl compose place db".into(),
         Action::Undo => "netdbctl compose undo".into(),
         Action::Promote => "netdbctl compose promote db".into(),
         Action::AllowCopies => "netdbctl compose allow-copies db".into(),
@@ -245,6 +264,14 @@ fn command(step: &Step) -> Result<String> {
             format!("netdbctl policy allow {} {client} any:{ports}", network()?)
         }
         Action::PolicyRm => format!("netdbctl policy rm {} any --allow {}", network()?, rule()?),
+        Action::Keep => format!("netdbctl network keep {}", network()?),
+        Action::KeepOff => format!("netdbctl network keep --off {}", network()?),
+        Action::Attach => format!(
+            "{{ test -e /run/netns/job || ip netns add job; }} && \
+             netdbctl endpoint attach --network {} --netns /run/netns/job --name job",
+            network()?
+        ),
+        Action::Detach => "netdbctl endpoint detach job".into(),
         Action::Partition => "ip link set eth0 down".into(),
         Action::Heal => "ip link set eth0 up".into(),
         Action::Restart => bail!("a restart has no command"),

@@ -2,20 +2,13 @@
 
 use netnode_api::{
     compose::HostRow,
-    networks::{CreateNetwork, Network},
+    networks::{CreateNetwork, Network, RemovalIntent, RemoveNetwork},
 };
-use netnode_lifecycle::docker::PROVISIONAL_PREFIX;
+use netnode_lifecycle::cluster::KEPT_TABLE;
 use netnode_plan::records::{Driver, NETWORKS, NetworkId, NetworkOptions, NetworkRecord, Subnet};
 
 use super::lab::{Done, Halt, Lab, refused};
 use crate::records::written;
-
-/// The program that asks the daemon to remove a network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Remover {
-    Docker,
-    User,
-}
 
 pub(super) fn parse<T: std::str::FromStr>(text: &str) -> Done<T> {
     text.parse().or_else(|_| refused(&format!("{text} is invalid")))
@@ -51,43 +44,24 @@ impl Lab<'_> {
     }
 
     /// Does nothing if the network is gone.
-    pub(super) fn remove_network(&mut self, host: usize, network: &str, remover: Remover) -> Done {
-        let (id, replica) = (parse(network)?, self.replica(host));
-        let Some(name) = replica.tables.catalog().get(id).map(|it| it.record.name.clone()) else {
+    pub(super) fn remove_network(
+        &mut self,
+        host: usize,
+        network: &str,
+        intent: RemovalIntent,
+    ) -> Done {
+        let Some(found) = self.replica(host).cluster.network(&network.into()).cloned() else {
             return Ok(());
         };
-        let is_provisional = name.as_str().starts_with(PROVISIONAL_PREFIX);
-        self.check_unused(host, id, remover == Remover::Docker && !is_provisional)?;
-        self.history.removing(id);
+        self.approve_removal(host, &found, RemoveNetwork { intent, ..RemoveNetwork::default() })?;
+        let (id, name, replica) =
+            (parse(network)?, self.world.name(&found.name)?, self.replica(host));
         self.write(host, NETWORKS, network, None)?;
-        if remover == Remover::User {
-            self.remove_rules_of(host, &replica, (id, &name))?;
+        if replica.cluster.kept.contains(network) {
+            self.write(host, KEPT_TABLE, network, None)?;
         }
-        Ok(())
-    }
-
-    /// The daemon refuses to remove a network that has endpoints. It also refuses Docker if a host doesn't respond, unless
-    /// that host has failed and has no address ranges in the network. A host gets its ranges as soon as it learns of the
-    /// network.
-    fn check_unused(&mut self, host: usize, id: NetworkId, is_automatic: bool) -> Done {
-        for other in 0..self.hosts.len() {
-            let is_reachable =
-                self.world.is_running(other) && self.world.fabric.cuts.passes(host, other);
-            let has_endpoint = self.hosts[other].docker.has_endpoint_on(id);
-            if has_endpoint && is_reachable {
-                return refused("the network has endpoints");
-            }
-            let is_doubtful = if self.seems_alive(host, other) {
-                !is_reachable
-            } else {
-                self.history.has_known(other, id)
-            };
-            if is_automatic && is_doubtful {
-                return refused("the network may have endpoints on an unreachable host");
-            }
-            if has_endpoint {
-                self.history.removed_unknowingly(id);
-            }
+        if intent == RemovalIntent::Requested {
+            self.remove_rules_of(host, &replica, (id, &name))?;
         }
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! A model of Docker and Compose, with two projects that each have one network and one service with a volume.
+//! A model of Docker and Compose, with two projects that each have one network and one service with a volume. A
+//! placement can give a host another service instead, which has no volume.
 
 use std::collections::BTreeMap;
 
 use netnode_lifecycle::{
-    docker::{self, COMPOSE_PROJECT, EngineNetwork, Ipam, Spec},
+    docker::{self, COMPOSE_PROJECT, EngineNetwork, Ipam, IpamConfig, Spec},
     ids::DockerId,
     stored::Role,
 };
@@ -41,13 +42,31 @@ impl Project {
     }
 }
 
+/// The subnet in a host's file of the project `blog`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Subnet {
+    #[default]
+    Allocated,
+    Fixed(u8),
+}
+
+impl Subnet {
+    pub(super) fn text(self) -> Option<String> {
+        let Self::Fixed(number) = self else { return None };
+        Some(format!("172.30.{number}.0/24"))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Container {
+    pub(super) has_db: bool,
     pub(super) network: DockerId,
     pub(super) network_name: String,
     pub(super) is_running: bool,
     /// Whether the container was running when the host was switched off.
     restarts: bool,
+    /// The cluster network on which it was running then.
+    pub(super) restarts_on: Option<NetworkId>,
     /// The cluster network on which the container runs.
     pub(super) endpoint: Option<NetworkId>,
 }
@@ -56,13 +75,21 @@ pub(super) struct Container {
 pub(super) struct Docker {
     pub(super) networks: Vec<EngineNetwork>,
     pub(super) containers: BTreeMap<Project, Container>,
+    pub(super) subnet: Subnet,
+    /// Whether the override file of `netdbctl compose place` takes the database off this host.
+    pub(super) omits_db: bool,
 }
 
 impl Default for Docker {
     fn default() -> Self {
         let spec = Spec { name: "none".into(), enable_v4: Some(true), ..Spec::default() };
         let none = EngineNetwork { id: "none".into(), spec, ..EngineNetwork::default() };
-        Self { networks: vec![none], containers: BTreeMap::new() }
+        Self {
+            networks: vec![none],
+            containers: BTreeMap::new(),
+            subnet: Subnet::Allocated,
+            omits_db: false,
+        }
     }
 }
 
@@ -87,6 +114,10 @@ impl Docker {
         self.containers.get(&project).is_some_and(|it| it.is_running)
     }
 
+    pub(super) fn runs_db(&self) -> bool {
+        self.containers.get(&Project::Shop).is_some_and(|it| it.is_running && it.has_db)
+    }
+
     pub(super) fn list_containers(&self) -> Vec<docker::Container> {
         let describe = |(project, it): (&Project, &Container)| docker::Container {
             project: Some(project.name().into()),
@@ -98,13 +129,14 @@ impl Docker {
 
     pub(super) fn stop(&mut self, project: Project) {
         if let Some(it) = self.containers.get_mut(&project) {
-            (it.is_running, it.restarts, it.endpoint) = (false, false, None);
+            (it.is_running, it.restarts, it.endpoint, it.restarts_on) = (false, false, None, None);
         }
     }
 
     pub(super) fn power_off(&mut self) {
         for it in self.containers.values_mut() {
-            (it.restarts, it.is_running, it.endpoint) = (it.is_running, false, None);
+            (it.restarts, it.restarts_on) = (it.is_running, it.endpoint.take());
+            it.is_running = false;
         }
     }
 }
@@ -142,16 +174,27 @@ impl Lab<'_> {
         let network = if let Some(found) = self.hosts[host].docker.network_of(project) {
             found.id.clone()
         } else {
-            let driver = if project == Project::Blog { "null" } else { "" }.into();
-            let (name, labels) =
-                (project.network(), [(COMPOSE_PROJECT.into(), project.name().into())].into());
-            let spec =
-                Spec { name, labels, ipam: Ipam { driver, ..Ipam::default() }, ..Spec::default() };
+            let ipam = match (project, self.hosts[host].docker.subnet.text()) {
+                (Project::Shop, _) => Ipam::default(),
+                (Project::Blog, None) => Ipam { driver: "null".into(), ..Ipam::default() },
+                (Project::Blog, Some(subnet)) => {
+                    let config = vec![IpamConfig { subnet, ..IpamConfig::default() }];
+                    Ipam { driver: DRIVER.into(), config, ..Ipam::default() }
+                }
+            };
+            let labels = [(COMPOSE_PROJECT.into(), project.name().into())].into();
+            let spec = Spec { name: project.network(), labels, ipam, ..Spec::default() };
             self.docker_create(host, spec, Role::Own)?
         };
-        let network_name = project.network();
-        let container =
-            Container { network, network_name, is_running: false, restarts: false, endpoint: None };
+        let container = Container {
+            has_db: project == Project::Shop && !self.hosts[host].docker.omits_db,
+            network,
+            network_name: project.network(),
+            is_running: false,
+            restarts: false,
+            restarts_on: None,
+            endpoint: None,
+        };
         self.hosts[host].docker.containers.insert(project, container);
         self.start_container(host, project)
     }
@@ -168,8 +211,13 @@ impl Lab<'_> {
             (it.is_running, it.endpoint) = (true, endpoint);
         }
         if let Some(network) = endpoint {
-            self.history.attached(host, project, network);
+            self.history.removals.attached(host, network, self.world.now());
+            if project == Project::Shop && self.hosts[host].docker.runs_db() {
+                self.history.started(host);
+            }
         }
+        self.publish_endpoints(host)?;
+        self.advertise_uses(host)?;
         Ok(self.check_host(host)?)
     }
 
@@ -183,9 +231,9 @@ impl Lab<'_> {
     }
 
     pub(super) fn compose_down(&mut self, host: usize, project: Project) -> Done {
-        let docker = &mut self.hosts[host].docker;
-        docker.containers.remove(&project);
-        let network = docker.network_of(project).map(|it| it.id.clone());
+        self.hosts[host].docker.containers.remove(&project);
+        self.publish_endpoints(host)?;
+        let network = self.hosts[host].docker.network_of(project).map(|it| it.id.clone());
         network.map_or(Ok(()), |id| self.docker_remove(host, &id))
     }
 

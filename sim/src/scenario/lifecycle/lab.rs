@@ -1,6 +1,6 @@
 //! The hosts with their daemons and Docker, the writes to the store, and the faults that interrupt them.
 
-use std::{collections::BTreeMap, mem, rc::Rc, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use netdb_core::{
     entry::{Entry, RowKey},
@@ -10,7 +10,10 @@ use netdb_gossip_core::identity::Name;
 use netnode_lifecycle::stored::StoredNetworks;
 use netnode_plan::records::NetworkId;
 
-use super::{docker::Docker, laws::History, replica::Replica};
+use super::{
+    docker::Docker, endpoints::Published, laws::History, removal::Responses, replica::Replica,
+    steps::Step,
+};
 use crate::{
     broken::{Broken, Outcome},
     world::{Disk, Stop, Table, World},
@@ -66,6 +69,10 @@ pub(super) enum Fault {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Files {
     pub(super) plugin: StoredNetworks,
+    /// The network of the endpoint that the user has attached with `netdbctl`.
+    pub(super) outside_docker: Option<NetworkId>,
+    /// The number of times that the host has been switched off, which ends that endpoint.
+    boots: u32,
     /// The names of the networks that have rules.
     pub(super) names: BTreeMap<NetworkId, Name>,
 }
@@ -74,6 +81,9 @@ pub(super) struct Files {
 pub(super) struct Machine {
     pub(super) docker: Docker,
     pub(super) files: Files,
+    /// Whether the setting `host_access` names the network of the project `blog`.
+    pub(super) has_host_access: bool,
+    pub(super) published: Published,
     /// A fault, and the number of writes that precede it.
     pub(super) fault: Option<(usize, Fault)>,
     /// The networks that the daemon has seen since it started.
@@ -94,7 +104,9 @@ pub(super) struct Lab<'a> {
     /// Whether the service's volume is named rather than anonymous.
     pub(super) has_named_volume: bool,
     pub(super) scope: Name,
-    backup: Option<(usize, Files)>,
+    pub(super) responses: Responses,
+    /// A step to take while the next removal waits for responses.
+    pub(super) concurrent_step: Option<Step>,
     /// The number of writes and state changes so far.
     changes: u64,
     last_number: u16,
@@ -112,7 +124,8 @@ impl<'a> Lab<'a> {
             history,
             has_named_volume: true,
             scope,
-            backup: None,
+            responses: Responses::Prompt,
+            concurrent_step: None,
             changes: 0,
             last_number: 0,
         };
@@ -147,8 +160,16 @@ impl<'a> Lab<'a> {
             Err(Halt::Killed) => self.restart_daemon(host, Disk::Kept).map(|()| None)?,
             Err(Halt::Broken(broken)) => return Err(broken),
         };
+        self.publish_endpoints(host)?;
         self.hosts[host].is_busy = false;
         Ok(result)
+    }
+
+    pub(super) fn take_concurrent_step(&mut self) -> Outcome {
+        let is_free = |it: &Step| self.world.is_running(it.host) && !self.hosts[it.host].is_busy;
+        let Some(step) = self.concurrent_step.take().filter(is_free) else { return Ok(()) };
+        self.world.figures.count("steps while a removal waits");
+        self.take(step).map(drop)
     }
 
     /// Writes or deletes a row, and waits until that is on disk. The other hosts work in the meantime.
@@ -172,6 +193,21 @@ impl<'a> Lab<'a> {
             self.world.run_for(MILLISECOND)?;
         }
         Ok(self.react(false)?)
+    }
+
+    /// Writes or deletes a row for a background task, which no operation waits for.
+    pub(super) fn write_at_once(
+        &mut self,
+        host: usize,
+        table: &Table,
+        key: &str,
+        value: Option<&str>,
+    ) -> Outcome {
+        self.changes += 1;
+        match value {
+            Some(value) => self.world.try_put(host, table, key, value),
+            None => self.world.try_delete(host, table, key),
+        }
     }
 
     /// Changes the plugin's state file.
@@ -227,7 +263,9 @@ impl<'a> Lab<'a> {
             }
             self.hosts[host].reacted_to = now;
             self.check_host(host)?;
+            self.advertise_uses(host)?;
             self.operate(host, |lab| {
+                lab.request_ranges(host)?;
                 lab.repair_rules(host)?;
                 lab.reconcile_networks(host)?;
                 lab.record_instances(host)
@@ -239,6 +277,7 @@ impl<'a> Lab<'a> {
     /// Reconnects and starts all hosts, waits until none of them has anything left to do, and checks the result.
     pub(super) fn converge(&mut self) -> Outcome {
         self.hosts.iter_mut().for_each(|it| it.fault = None);
+        (self.responses, self.concurrent_step) = (Responses::Prompt, None);
         self.world.heal();
         (0..self.hosts.len()).try_for_each(|host| self.switch_on(host))?;
         let deadline = self.world.now() + SETTLE_TIMEOUT;
@@ -270,7 +309,9 @@ impl<'a> Lab<'a> {
     pub(super) fn switch_off(&mut self, host: usize, how: Stop) -> Outcome {
         if self.world.is_running(host) {
             self.world.stop(host, how)?;
-            self.hosts[host].docker.power_off();
+            let Machine { docker, files, .. } = &mut self.hosts[host];
+            docker.power_off();
+            (files.outside_docker, files.boots) = (None, files.boots + 1);
         }
         Ok(())
     }
@@ -291,24 +332,36 @@ impl<'a> Lab<'a> {
         machine.watched.clear();
         machine.seen.clone_from(&machine.files.names);
         self.world.await_ready(host)?;
+        self.restore_endpoints(host)?;
         self.world.mark_complete(host, SCOPE)
     }
 
-    /// Restores the last backup of a state directory, which doesn't include Docker. Takes a backup if there is none.
-    pub(super) fn back_up_or_restore(&mut self, host: usize) -> Outcome {
-        let Some((host, files)) = mem::take(&mut self.backup) else {
-            self.world.copy_disk(host);
-            self.backup = Some((host, self.hosts[host].files.clone()));
-            return Ok(());
-        };
-        if self.world.draws.index(2) == 0 {
-            self.world.partition(&[vec![host]]);
-        }
-        self.switch_off(host, Stop::PowerOff)?;
-        self.hosts[host].files = files;
+    /// Copies a state directory, which doesn't include Docker.
+    pub(super) fn back_up(&mut self, host: usize) -> Files {
+        self.world.copy_disk(host);
+        self.hosts[host].files.clone()
+    }
+
+    /// Stops Docker and the daemon, restores the last backup, and starts both again.
+    pub(super) fn restore(&mut self, host: usize, backup: Files) -> Outcome {
+        let machine = &mut self.hosts[host];
+        let boots = machine.files.boots;
+        let outside_docker = backup.outside_docker.filter(|_| backup.boots == boots);
+        machine.files = Files { outside_docker, boots, ..backup };
+        machine.docker.power_off();
         self.history.restored(host);
+        self.history.removals.restored(host);
+        if let Some(network) = outside_docker {
+            self.history.removals.attached(host, network, self.world.now());
+        }
         self.restart_daemon(host, Disk::Older)?;
         self.restart_containers(host)
+    }
+
+    /// Whether two running hosts can exchange packets.
+    pub(super) fn is_in_reach(&self, host: usize, other: usize) -> bool {
+        let cuts = &self.world.fabric.cuts;
+        self.world.is_running(other) && cuts.passes(host, other) && cuts.passes(other, host)
     }
 }
 

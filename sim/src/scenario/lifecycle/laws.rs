@@ -9,7 +9,8 @@ use netnode_plan::records::NetworkId;
 use super::{
     docker::{Project, SERVICE},
     lab::Lab,
-    steps::{Action, Step},
+    safeguards::{CONNECTED, Removals},
+    steps::{Action, RULES, Step},
 };
 use crate::broken::Outcome;
 
@@ -17,7 +18,6 @@ const ENFORCED: &str = "a known rule is enforced";
 const REMOVED: &str = "a removed rule never returns";
 const LATER_WINS: &str = "the later command wins";
 const NAMES_STAY: &str = "names stay with their host";
-const CONNECTED: &str = "no container loses its network";
 const AGREEMENT: &str = "all hosts agree";
 const NO_LEFTOVERS: &str = "no network is left behind";
 
@@ -55,11 +55,7 @@ pub(super) struct History {
     may_have_moved: bool,
     /// The hosts that have started the service since all hosts last agreed.
     started: BTreeSet<usize>,
-    /// The networks of which each host has ever learned.
-    learned: BTreeSet<(usize, NetworkId)>,
-    removed: BTreeSet<NetworkId>,
-    /// The networks that a host removed when it could not know of a container on them.
-    excused: BTreeSet<NetworkId>,
+    pub(super) removals: Removals,
 }
 
 impl History {
@@ -101,6 +97,7 @@ impl History {
                     self.rules.insert((project, rule.into()), is_added);
                 }
             }
+            (Action::NetworkRm, _) => self.rules.retain(|rule, _| rule.0 != project),
             (Action::Promote, _) => self.names = is_done.then_some(Names::Promoted(host)),
             (Action::AllowCopies, _) => self.names = is_done.then_some(Names::Everywhere),
             _ => {}
@@ -138,33 +135,24 @@ impl History {
         self.names == Some(Names::WithData(host))
     }
 
-    pub(super) fn has_known(&self, host: usize, network: NetworkId) -> bool {
-        self.learned.contains(&(host, network))
-    }
-
     pub(super) fn creating(&mut self, host: usize, network: NetworkId, name: &str) {
         let known = self.known.iter().filter(|(of, rule)| *of == host && rule.0.network() == name);
         self.inherited.extend(known.map(|(_, rule)| (host, network, rule.clone())));
     }
 
-    pub(super) fn removing(&mut self, network: NetworkId) {
-        self.removed.insert(network);
-    }
-
-    /// Records that a user removes a network while one of its hosts is unreachable.
-    pub(super) fn removed_unknowingly(&mut self, network: NetworkId) {
-        self.excused.insert(network);
-    }
-
-    /// Records that a container starts, possibly on a network whose removal has not reached its host.
-    pub(super) fn attached(&mut self, host: usize, project: Project, network: NetworkId) {
-        self.started.extend((project == Project::Shop).then_some(host));
-        self.excused.extend(self.removed.get(&network));
+    /// Records that a host starts the service with data.
+    pub(super) fn started(&mut self, host: usize) {
+        self.started.insert(host);
     }
 }
 
 impl Lab<'_> {
-    fn ensure(&self, law: &'static str, holds: bool, what: impl FnOnce() -> String) -> Outcome {
+    pub(super) fn ensure(
+        &self,
+        law: &'static str,
+        holds: bool,
+        what: impl FnOnce() -> String,
+    ) -> Outcome {
         if holds { Ok(()) } else { Err(self.world.broken(law, what())) }
     }
 
@@ -186,7 +174,7 @@ impl Lab<'_> {
     /// Checks what must hold whenever a host's rows change, and whenever a container starts.
     pub(super) fn check_host(&mut self, host: usize) -> Outcome {
         let (replica, rules) = (self.replica(host), self.rules_of(host)?);
-        let (history, machine) = (&self.history, &self.hosts[host]);
+        let history = &self.history;
         let known = history.known.iter().filter(|it| it.0 == host);
         for (_, rule) in known.filter(|it| !history.removing.contains(&it.1)) {
             self.ensure(ENFORCED, rules.contains(rule), || format!("n{host} lacks {rule:?}"))?;
@@ -195,9 +183,9 @@ impl Lab<'_> {
             let was_absent = history.absent.contains(&(host, rule.clone()));
             self.ensure(REMOVED, !was_absent, || format!("n{host} has {rule:?}"))?;
         }
-        for network in machine.docker.containers.values().filter_map(|it| it.endpoint) {
+        for network in self.used_networks(host) {
             let exists = replica.tables.catalog().get(network).is_some();
-            self.ensure(CONNECTED, exists || history.excused.contains(&network), || {
+            self.ensure(CONNECTED, exists || history.removals.is_excused(network), || {
                 format!("n{host} lost {network}")
             })?;
         }
@@ -215,7 +203,6 @@ impl Lab<'_> {
         }
         self.check_holder(host)?;
         self.history.known.extend(rules.into_iter().map(|rule| (host, rule)));
-        self.history.learned.extend(replica.tables.catalog().iter().map(|(id, _)| (host, id)));
         Ok(())
     }
 
@@ -229,7 +216,7 @@ impl Lab<'_> {
         if history.names.is_none()
             && !history.may_have_moved
             && history.started.iter().all(is_known)
-            && self.hosts[host].docker.is_running(Project::Shop)
+            && self.hosts[host].docker.runs_db()
         {
             history.names = copied(projects, |it| it.is_self && it.record.original.is_some());
         }
@@ -288,12 +275,20 @@ impl Lab<'_> {
         }
         self.check_names(&holders)?;
         self.history.start_anew(&rules, self.hosts.len());
+        self.record_agreed_uses();
         Ok(())
     }
 
-    /// A host that takes part in the project has its network, even after a prune.
+    /// A host has a kept network, and the network of a project in which it takes part, even after a prune.
     fn check_mirrored(&mut self, host: usize) -> Outcome {
         let replica = self.replica(host);
+        let kept = replica
+            .find(&Project::Blog.network())
+            .filter(|it| replica.cluster.kept.contains(&*it.id));
+        let is_present = self.hosts[host].docker.network_of(Project::Blog).is_some();
+        self.ensure(CONNECTED, kept.is_none() || is_present, || {
+            format!("n{host} lacks the kept network")
+        })?;
         let network = replica
             .find(&Project::Shop.network())
             .filter(|it| replica.projects().takes_part(&it.id));
@@ -348,9 +343,7 @@ impl Lab<'_> {
 impl History {
     /// Takes the state on which all hosts agree as the basis for further promises.
     fn start_anew(&mut self, rules: &BTreeSet<Rule>, hosts: usize) {
-        let all = Project::ALL
-            .into_iter()
-            .flat_map(|it| super::steps::RULES.map(|rule| (it, rule.to_owned())));
+        let all = Project::ALL.into_iter().flat_map(|it| RULES.map(|rule| (it, rule.to_owned())));
         self.rules = all.map(|rule| (rule.clone(), rules.contains(&rule))).collect();
         let of_hosts =
             (0..hosts).flat_map(|host| self.rules.keys().map(move |rule| (host, rule.clone())));

@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use netnode_api::{compose::Instance, networks::CreateNetwork};
+use netnode_api::{
+    compose::Instance,
+    networks::{CreateNetwork, Network, RemovalIntent},
+};
 use netnode_lifecycle::{
     admission::{self, Admission, Applicant},
     cluster::CLAIMS_TABLE,
-    docker::{PROVISIONAL_PREFIX, Spec, create_request, definition, find_by_subnet, wanted_name},
+    docker::{PROVISIONAL_PREFIX, Spec, create_request, definition, wanted_name, with_subnet},
     ids::{ClusterId, DockerId},
     mirroring::{self, Snapshot, Step, is_unclaimed},
     service_names::{self, DataContainer, Write},
@@ -14,7 +17,7 @@ use netnode_lifecycle::{
 };
 
 use super::{
-    daemon::Remover,
+    daemon::parse,
     docker::{DRIVER, Project, SERVICE},
     lab::{Done, Halt, Lab, refused, unless_refused},
     replica::host_id,
@@ -35,15 +38,17 @@ impl Lab<'_> {
             StoredNetwork::new(definition(&create_request(spec), DRIVER).map_err(Halt::Refused)?);
         let replica = self.replica(host);
         let wanted = wanted_name(spec);
-        let holder =
-            find_by_subnet(&replica.cluster.networks, &known.settings.subnets, Some(&wanted));
-        if role == Role::Own {
+        let holders = with_subnet(&replica.cluster.networks, &known.settings.subnets);
+        if role == Role::Mirror && holders.iter().any(|it| it.name == wanted) {
+            known.link = Link::Named(wanted);
+        } else if !holders.is_empty() {
+            admission::check_unnamed(&holders, &self.hosts[host].docker.networks)
+                .or_else(|it| refused(&it))?;
+        } else if role == Role::Own {
             let name = format!("{PROVISIONAL_PREFIX}{host}-{}", self.next_number());
             let provisional =
                 self.create_network(host, &CreateNetwork { name, ..known.settings.clone() })?;
             known.link = Link::Unnamed { reservation: Some(provisional.id.as_str().into()) };
-        } else if let Some(holder) = holder.filter(|it| it.name == wanted) {
-            known.link = Link::Named(holder.name.clone());
         }
         let is_named = known.name().is_some();
         self.save(host, |all| all.networks.insert(id.clone(), known))?;
@@ -56,7 +61,7 @@ impl Lab<'_> {
 
     /// Handles `DeleteNetwork`.
     pub(super) fn plugin_delete(&mut self, host: usize, id: &DockerId) -> Done {
-        self.remove_reservation(host, id)?;
+        self.remove_reservation(host, &self.record_of(host, id))?;
         let Some(network) = self.save(host, |all| all.remove(id))? else { return Ok(()) };
         let replica = self.replica(host);
         let steps = mirroring::release(&replica.cluster, &self.hosts[host].files.plugin, &network);
@@ -71,6 +76,7 @@ impl Lab<'_> {
             network = self.register(host, id)?;
         }
         self.save(host, |all| all.set_role(id, Role::Own))?;
+        self.allocate_address(host, parse(&network)?)?;
         Ok(network)
     }
 
@@ -85,30 +91,38 @@ impl Lab<'_> {
             }
             (None, None) => return refused("there is no such network"),
         };
-        let applicant = Applicant {
-            known: &known,
-            spec: spec.as_ref(),
-            with_devices: &BTreeSet::new(),
-            removed: &machine.files.plugin.removed.clone(),
-        };
-        let network =
-            match admission::decide(&replica.cluster, applicant).or_else(|it| refused(&it))? {
-                Admission::Join(found) => found.clone(),
-                Admission::Request { reservation, definition } => {
-                    reservation
-                        .iter()
-                        .try_for_each(|it| self.remove_network(host, it, Remover::Docker))?;
-                    self.create_network(host, &definition)?
-                }
-                other @ (Admission::NeedsSpec | Admission::Replace { .. }) => {
-                    return Err(self
-                        .world
-                        .broken("admission", format!("Docker can't answer {other:?}"))
-                        .into());
-                }
-            };
+        let network = self.admit(host, &known, spec.as_ref())?;
         self.save(host, |all| all.link(id, known, &network))?;
         Ok(network.id.as_str().into())
+    }
+
+    fn admit(&mut self, host: usize, known: &StoredNetwork, spec: Option<&Spec>) -> Done<Network> {
+        let mut removed = self.hosts[host].files.plugin.removed.clone();
+        loop {
+            let applicant =
+                Applicant { known, spec, with_devices: &BTreeSet::new(), removed: &removed };
+            let replica = self.replica(host);
+            match admission::decide(&replica.cluster, applicant).or_else(|it| refused(&it))? {
+                Admission::Join(found) => return Ok(found.clone()),
+                Admission::Request { definition, .. } => {
+                    self.remove_reservation(host, known)?;
+                    return self.create_network(host, &definition);
+                }
+                Admission::Replace { old, new } => {
+                    self.remove_network(host, &old, RemovalIntent::Replaced)?;
+                    self.remove_reservation(host, known)?;
+                    self.create_network(host, &new)?;
+                    self.world.figures.count("replaced networks");
+                    removed.clear();
+                }
+                Admission::NeedsSpec => {
+                    return Err(self
+                        .world
+                        .broken("admission", "Docker doesn't list the network yet")
+                        .into());
+                }
+            }
+        }
     }
 
     pub(super) fn reconcile_networks(&mut self, host: usize) -> Done {
@@ -161,7 +175,7 @@ impl Lab<'_> {
             Step::Register(id) => self.register(host, &id).map(drop),
             Step::ForgetRemoved(id) => self.plugin_delete(host, &id),
             Step::ForgetUnfinished(id) => {
-                self.remove_reservation(host, &id)?;
+                self.remove_reservation(host, &self.record_of(host, &id))?;
                 self.save(host, |all| drop(all.networks.remove(&id)))
             }
             Step::Mirror(_, spec) => {
@@ -180,20 +194,25 @@ impl Lab<'_> {
                 self.write(host, CLAIMS_TABLE, &format!("{network}/{of}"), None)
             }
             Step::RemoveFromCluster(network) => {
-                self.remove_network(host, &network, Remover::Docker)
+                self.remove_network(host, &network, RemovalIntent::Unused)
             }
         }
     }
 
-    fn remove_reservation(&mut self, host: usize, id: &DockerId) -> Done {
-        let known = self.hosts[host].files.plugin.networks.get(id).cloned().unwrap_or_default();
-        known.reservation().map_or(Ok(()), |it| self.remove_network(host, it, Remover::Docker))
+    fn record_of(&self, host: usize, id: &DockerId) -> StoredNetwork {
+        self.hosts[host].files.plugin.networks.get(id).cloned().unwrap_or_default()
     }
 
-    /// This host's container of the project that uses `netdbctl compose`.
+    fn remove_reservation(&mut self, host: usize, known: &StoredNetwork) -> Done {
+        known
+            .reservation()
+            .map_or(Ok(()), |it| self.remove_network(host, it, RemovalIntent::Unused))
+    }
+
+    /// This host's database in the project that uses `netdbctl compose`.
     pub(super) fn data_container(&self, host: usize) -> Option<DataContainer> {
         let machine = &self.hosts[host];
-        let container = machine.docker.containers.get(&Project::Shop)?;
+        let container = machine.docker.containers.get(&Project::Shop).filter(|it| it.has_db)?;
         let known =
             machine.files.plugin.networks.get(&container.network).filter(|it| it.has_project());
         let instance = Instance {

@@ -1,14 +1,17 @@
 //! One host's rows, decoded into the snapshots that the decisions take.
 
-use std::{collections::BTreeSet, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use netdb_core::{entry::Entry, node::MemberState};
 use netnode_api::{
-    compose::{HostRow, Instance, OnHost, Participation, Projects},
+    compose::{HostRow, Instance, OnHost, Participation, Placement, Projects},
     networks::{Network, NetworkConflict, Resource, Subnet},
 };
 use netnode_lifecycle::{
-    cluster::{CLAIMS_TABLE, Claim, Cluster},
+    cluster::{Cluster, USE_TABLES},
     ids::{ClusterId, HostId},
 };
 use netnode_plan::{
@@ -18,7 +21,10 @@ use netnode_plan::{
 };
 use serde::de::DeserializeOwned;
 
-use super::lab::{Lab, hash};
+use super::{
+    endpoints::{HOST_ONLY, OUTSIDE_DOCKER, RANGES},
+    lab::{Lab, hash},
+};
 use crate::records::{bytes_of, read};
 
 #[derive(Default)]
@@ -28,6 +34,10 @@ pub(super) struct Replica {
     pub(super) cluster: Cluster,
     /// The networks whose rows this host wrote.
     pub(super) created_here: BTreeSet<ClusterId>,
+    /// The hosts that own address ranges in each network.
+    pub(super) ranges: BTreeSet<(NetworkId, usize)>,
+    /// The network that each host has in each of its lists.
+    pub(super) lists: BTreeMap<(&'static str, usize), NetworkId>,
 }
 
 pub(super) fn host_id(host: usize) -> HostId {
@@ -55,9 +65,10 @@ impl Lab<'_> {
                 entry.clone_from(same);
             }
         }
+        let members = (0..self.hosts.len()).map(host_id).collect();
         for entry in rows.values() {
             let is_own = self.world.index_of(entry.dot.writer.node) == Some(host);
-            replica.add(entry, is_own);
+            replica.add(entry, is_own, &members);
         }
         self.hosts[host].watched = rows;
         replica.tables.take_outputs();
@@ -85,7 +96,7 @@ impl Lab<'_> {
 }
 
 impl Replica {
-    fn add(&mut self, entry: &Entry, is_own: bool) -> Option<()> {
+    fn add(&mut self, entry: &Entry, is_own: bool, members: &BTreeSet<HostId>) -> Option<()> {
         let (key, value) = (str::from_utf8(&entry.row.key).ok()?, entry.value.as_deref()?);
         let (writer, projects) = (entry.dot.writer.node, &mut self.cluster.projects);
         match &*entry.row.table {
@@ -93,15 +104,19 @@ impl Replica {
                 self.created_here.extend(is_own.then(|| key.into()));
                 self.tables.handle_row(RowChange::Network(key.parse().ok()?, read(value)), writer);
             }
-            CLAIMS_TABLE => {
-                let (network, host) = key.split_once('/')?;
-                let spec = serde_json::from_slice(value).ok()?;
-                self.cluster.claims.push(Claim {
-                    network: network.into(),
-                    host: host.into(),
-                    spec,
-                });
+            table if USE_TABLES.contains(&table) => {
+                self.cluster.add_row(table, key.as_bytes(), value, members);
             }
+            RANGES => {
+                let (network, host) = key.split_once('/')?;
+                self.ranges.insert((network.parse().ok()?, host.parse().ok()?));
+            }
+            table @ (HOST_ONLY | OUTSIDE_DOCKER) => {
+                let table = if table == HOST_ONLY { HOST_ONLY } else { OUTSIDE_DOCKER };
+                let network = str::from_utf8(value).ok()?.parse().ok()?;
+                self.lists.insert((table, key.parse().ok()?), network);
+            }
+            Placement::TABLE => projects.placements.push(on_host(key, value, &self.cluster.own)?),
             Participation::TABLE => {
                 projects.participants.push(on_host(key, value, &self.cluster.own)?);
             }

@@ -1,19 +1,20 @@
 //! The steps that users take, and a model of `netdbctl compose`.
 
 use netnode_api::{
-    compose::{PROJECT_LABEL, Participation},
-    networks::CreateNetwork,
+    compose::{PROJECT_LABEL, Participation, Placement},
+    networks::{CreateNetwork, PODMAN_CLAIMS_TABLE, RemovalIntent},
 };
 use netnode_lifecycle::{
+    cluster::KEPT_TABLE,
     docker::COMPOSE_PROJECT,
     mirroring::Undo,
     service_names::{self, Command, Write},
 };
 
 use super::{
-    daemon::{Remover, parse},
-    docker::{DRIVER, Project, SERVICE},
-    lab::{Done, Lab, refused},
+    daemon::parse,
+    docker::{DRIVER, Project, SERVICE, Subnet},
+    lab::{Done, Lab, Machine, refused},
     replica::host_id,
 };
 use crate::broken::Outcome;
@@ -26,12 +27,29 @@ pub(super) enum Action {
     Stop,
     Down,
     Prune,
+    /// `down`, and a change of the Compose file.
+    Edit(Subnet),
     Compose,
+    /// `netdbctl compose place`, for the database or for another service.
+    Place {
+        has_db: bool,
+    },
     Undo,
     Promote,
     AllowCopies,
     PolicyAdd(&'static str),
     PolicyRm(&'static str),
+    /// `netdbctl network keep`, or the same with `--off`.
+    Keep(bool),
+    /// `netdbctl network rm`.
+    NetworkRm,
+    /// `netdbctl endpoint attach` and `detach`.
+    Attach,
+    Detach,
+    /// A change of the setting `host_access`.
+    HostAccess(bool),
+    /// Podman creates its own network for the cluster's.
+    Podman,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -44,9 +62,9 @@ pub(super) struct Step {
 impl Step {
     pub(super) fn random(lab: &mut Lab<'_>, host: usize) -> Self {
         let takes_part = lab.replica(host).projects().own(Project::Shop.name()).is_some();
-        let (docker, draws) = (&lab.hosts[host].docker, &mut lab.world.draws);
+        let (Machine { docker, files, .. }, draws) = (&lab.hosts[host], &mut lab.world.draws);
         let (project, rule) = (Project::ALL[draws.index(2)], RULES[draws.index(RULES.len())]);
-        let action = match (project, draws.index(20)) {
+        let action = match (project, draws.index(26)) {
             // Usually leave or avoid the bridge, on which nothing happens that concerns netnode.
             (Project::Shop, 2..) if !takes_part && docker.network_of(project).is_some() => {
                 Action::Down
@@ -56,6 +74,16 @@ impl Step {
             (Project::Shop, 6 | 7) if docker.is_running(project) => Action::Promote,
             (Project::Shop, 6 | 7) => Action::Undo,
             (Project::Shop, 8) => Action::AllowCopies,
+            (Project::Shop, 20 | 21) => Action::Place { has_db: draws.index(2) == 0 },
+            (Project::Shop, 22..) => Action::Up,
+            (Project::Blog, 20) => Action::Keep(draws.index(2) == 0),
+            (Project::Blog, 21) => Action::NetworkRm,
+            (Project::Blog, 22) => Action::HostAccess(draws.index(2) == 0),
+            (Project::Blog, 23) if files.outside_docker.is_some() => Action::Detach,
+            (Project::Blog, 23) => Action::Attach,
+            (Project::Blog, 24..) => Action::Edit(
+                [Subnet::Allocated, Subnet::Fixed(1), Subnet::Fixed(2)][draws.index(3)],
+            ),
             (_, 0..=6) => Action::Up,
             (_, 7..=11) => Action::Down,
             (_, 12) => Action::Stop,
@@ -74,6 +102,7 @@ impl Lab<'_> {
         self.world.note(format_args!("step      n{host} {action:?} {project:?}"));
         let (name, replica) = (self.world.name(&project.network())?, self.replica(host));
         self.history.begin(step, self.has_named_volume);
+        self.history.removals.begin(step);
         let result = self.operate(host, |lab| match action {
             Action::Up => lab.compose_up(host, project),
             Action::Stop => {
@@ -82,7 +111,12 @@ impl Lab<'_> {
             }
             Action::Down => lab.compose_down(host, project),
             Action::Prune => lab.prune(host),
+            Action::Edit(subnet) => {
+                lab.hosts[host].docker.subnet = subnet;
+                lab.compose_down(host, project)
+            }
             Action::Compose => lab.take_part(host),
+            Action::Place { has_db } => lab.place(host, has_db),
             Action::Undo => lab.undo(host),
             Action::Promote => lab.choose_holder(host, Command::Promote),
             Action::AllowCopies => lab.choose_holder(host, Command::AllowCopies),
@@ -91,7 +125,32 @@ impl Lab<'_> {
                 let network = replica.find(name.as_str()).map(|it| parse(&it.id)).transpose()?;
                 lab.remove_rule(host, (network, &name), rule)
             }
+            Action::Keep(is_kept) => {
+                let network = lab.find_network(host, project)?;
+                lab.write(host, KEPT_TABLE, &network, is_kept.then_some(""))
+            }
+            Action::NetworkRm => {
+                let network = lab.find_network(host, project)?;
+                for rule in RULES {
+                    lab.history.changing_rule(name.as_str(), rule, false);
+                }
+                lab.remove_network(host, &network, RemovalIntent::Requested)
+            }
+            Action::Attach => lab.attach_outside_docker(host),
+            Action::Detach => {
+                let detached = lab.hosts[host].files.outside_docker.take();
+                detached.map_or_else(|| refused("there is no such endpoint"), |_| Ok(()))
+            }
+            Action::HostAccess(is_on) => {
+                lab.hosts[host].has_host_access = is_on;
+                Ok(())
+            }
+            Action::Podman => {
+                let key = format!("{}/{host}", lab.find_network(host, project)?);
+                lab.write(host, PODMAN_CLAIMS_TABLE, &key, Some(""))
+            }
         })?;
+        self.advertise_uses(host)?;
         self.history.end(step, result, replica.called(name.as_str()).count());
         Ok(result == Some(true))
     }
@@ -111,6 +170,44 @@ impl Lab<'_> {
             })?;
         }
         self.history.end(step, None, 0);
+        Ok(())
+    }
+
+    /// Detaches the endpoints outside Docker, and stops keeping networks.
+    pub(super) fn end_uses_besides_containers(&mut self) -> Outcome {
+        for host in 0..self.hosts.len() {
+            for action in [Action::Keep(false), Action::Detach, Action::HostAccess(false)] {
+                self.take(Step { host, project: Project::Blog, action })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The ID of the network that the project's name selects.
+    fn find_network(&mut self, host: usize, project: Project) -> Done<String> {
+        let found = self.replica(host).find(&project.network()).map(|it| it.id.clone());
+        found.map_or_else(|| refused("there is no such network"), Ok)
+    }
+
+    /// `netdbctl compose place`.
+    fn place(&mut self, host: usize, has_db: bool) -> Done {
+        let container = self.hosts[host].docker.containers.get(&Project::Shop);
+        let has_data = container.is_some_and(|it| it.has_db)
+            || self.replica(host).projects().instances.iter().any(|it| it.is_self);
+        if has_data && !has_db {
+            return refused("the database has data on this host");
+        }
+        self.take_part(host)?;
+        let [services, removed] =
+            if has_db { [SERVICE, "web"] } else { ["web", SERVICE] }.map(|it| [it.into()].into());
+        let row = Placement {
+            project: Project::Shop.name().into(),
+            services,
+            removed,
+            ..Placement::default()
+        };
+        self.set_row(host, &host_id(host), &row, true)?;
+        self.hosts[host].docker.omits_db = !has_db;
         Ok(())
     }
 
@@ -164,12 +261,18 @@ impl Lab<'_> {
                 return refused("the network has rules that would be lost");
             }
         }
+        self.hosts[host].docker.omits_db = false;
+        if let Some(own) = replica.projects().own_placement(project.name()) {
+            self.set_row(host, &host_id(host), own, false)?;
+        }
         if let Some(own) = replica.projects().own(project.name()) {
             self.set_row(host, &host_id(host), own, false)?;
             self.history.set_participation(host, false);
         }
         local.iter().try_for_each(|id| self.docker_remove(host, id))?;
-        undo.from_cluster.iter().try_for_each(|it| self.remove_network(host, &it.id, Remover::User))
+        undo.from_cluster
+            .iter()
+            .try_for_each(|it| self.remove_network(host, &it.id, RemovalIntent::Requested))
     }
 
     /// `netdbctl compose promote` and `allow-copies`.

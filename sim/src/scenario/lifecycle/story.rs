@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::{
-    docker::{DRIVER, Project},
+    docker::{DRIVER, Project, Subnet},
     lab::Lab,
     steps::{Action, Step},
 };
@@ -30,7 +30,8 @@ struct Told {
     host: usize,
     action: &'static str,
     project: Option<&'static str>,
-    rule: Option<&'static str>,
+    /// A rule or a subnet.
+    argument: Option<String>,
     succeeds: bool,
     hosts: Vec<HostState>,
 }
@@ -53,8 +54,14 @@ pub fn tell(options: Options) -> Outcome<Story> {
     let (mut lab, mut steps) = (Lab::start(&mut world)?, Vec::new());
     for _ in 0..STEPS {
         let host = lab.world.draws.index(lab.hosts.len());
-        let mut told =
-            Told { host, action: "", project: None, rule: None, succeeds: true, hosts: Vec::new() };
+        let mut told = Told {
+            host,
+            action: "",
+            project: None,
+            argument: None,
+            succeeds: true,
+            hosts: Vec::new(),
+        };
         match lab.world.draws.index(14) {
             0 | 1 if lab.world.is_torn() => {
                 told.action = "heal";
@@ -69,8 +76,15 @@ pub fn tell(options: Options) -> Outcome<Story> {
                 lab.restart_daemon(host, Disk::Kept)?;
             }
             _ => {
-                let step = Step::random(&mut lab, host);
-                (told.action, told.rule) = words(step.action);
+                let step = loop {
+                    let step = Step::random(&mut lab, host);
+                    if let Some(words) =
+                        words(step.action).filter(|_| !depends_on_timing(&mut lab, step))
+                    {
+                        (told.action, told.argument) = words;
+                        break step;
+                    }
+                };
                 (told.project, told.succeeds) = (Some(step.project.name()), lab.take(step)?);
             }
         }
@@ -85,19 +99,39 @@ pub fn tell(options: Options) -> Outcome<Story> {
     Ok(Story { steps })
 }
 
-fn words(action: Action) -> (&'static str, Option<&'static str>) {
-    match action {
+/// Whether a real host's result would depend on how long before a partition the other host left a gossip scope.
+fn depends_on_timing(lab: &mut Lab<'_>, Step { host, project, action }: Step) -> bool {
+    let may_replace = project == Project::Blog
+        && lab.hosts[host].docker.subnet != Subnet::Allocated
+        && lab.replica(host).find(&project.network()).is_some();
+    lab.world.is_torn() && (action == Action::Undo || (action == Action::Up && may_replace))
+}
+
+/// Returns `None` for the steps that can't be replayed. The real project has only one service, a real `network rm` also
+/// considers services, and the real hosts have neither Podman nor `host_access`.
+fn words(action: Action) -> Option<(&'static str, Option<String>)> {
+    Some(match action {
         Action::Up => ("up", None),
         Action::Stop => ("stop", None),
         Action::Down => ("down", None),
         Action::Prune => ("prune", None),
+        Action::Edit(subnet) => ("edit", subnet.text()),
         Action::Compose => ("compose", None),
+        Action::Place { has_db: true } => ("place", None),
         Action::Undo => ("undo", None),
         Action::Promote => ("promote", None),
         Action::AllowCopies => ("allow-copies", None),
-        Action::PolicyAdd(rule) => ("policy-add", Some(rule)),
-        Action::PolicyRm(rule) => ("policy-rm", Some(rule)),
-    }
+        Action::PolicyAdd(rule) => ("policy-add", Some(rule.into())),
+        Action::PolicyRm(rule) => ("policy-rm", Some(rule.into())),
+        Action::Keep(true) => ("keep", None),
+        Action::Keep(false) => ("keep-off", None),
+        Action::Attach => ("attach", None),
+        Action::Detach => ("detach", None),
+        Action::Place { has_db: false }
+        | Action::NetworkRm
+        | Action::HostAccess(_)
+        | Action::Podman => return None,
+    })
 }
 
 fn observe(lab: &mut Lab<'_>, host: usize) -> Outcome<HostState> {
