@@ -168,6 +168,130 @@ const OTHERS: [Break; 19] = [
     },
 ];
 
+/// Faulty removals of networks. Together they ignore each source of evidence once, which shows that a law needs it. Only
+/// long runs include them.
+const REMOVALS: [Break; 17] = [
+    Break {
+        what: "removal: the response of a host whose rows are late is ignored",
+        file: "node/lifecycle/src/removal/mod.rs",
+        rule: "Some(Self::InUse) => Self::InUse",
+        broken: "Some(Self::InUse) => Self::Idle",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a host that has forgotten an absent host's rows can't replace a network",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "RemovalIntent::Replaced => false",
+        broken: "RemovalIntent::Replaced => has_range && !is_host_only && !self.remembered.contains(host)",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a restored host doesn't correct its list when its later list arrives",
+        file: "sim/src/scenario/lifecycle/lab.rs",
+        rule: "            self.advertise_uses(host)?;\n",
+        broken: "",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: the list of endpoints outside Docker is ignored",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "self.outside_docker.contains(host)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: an absent host's attachment is ignored",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "self.attached.contains(host)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: `host_access` counts as a use",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "self.host_only.contains(host)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: the rows of a host that has just failed are not trusted",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "self.remembered.contains(host)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: every absent host counts as having the network",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "self.range_owners.contains(host)",
+        broken: "true",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: an unused network doesn't wait for an absent host",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "RemovalIntent::Unused => has_range",
+        broken: "RemovalIntent::Unused => false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a host whose rows are forgotten counts as idle",
+        file: "node/lifecycle/src/removal/traces.rs",
+        rule: "has_range && !is_host_only",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: an endpoint that is attached after its host's response is ignored",
+        file: "node/lifecycle/src/removal/mod.rs",
+        rule: "evidence.endpoint_owners.clone()",
+        broken: "&evidence.endpoint_owners & &[evidence.cluster.own.clone()].into()",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a host that was shut down counts as idle although its Docker has the network",
+        file: "node/lifecycle/src/removal/mod.rs",
+        rule: "with_engines.contains(it)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a kept network is not protected",
+        file: "node/lifecycle/src/removal/engines.rs",
+        rule: "is_kept(cluster, &network.id)",
+        broken: "false",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: Docker's claims are ignored",
+        file: "node/lifecycle/src/removal/engines.rs",
+        rule: "cluster.claims_of(&network.id)",
+        broken: "cluster.claims_of(\"\")",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: the hosts of a project are ignored",
+        file: "node/lifecycle/src/removal/engines.rs",
+        rule: "cluster.projects.users_of(&network.id)",
+        broken: "cluster.projects.users_of(\"\")",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: Podman's claims are ignored",
+        file: "node/lifecycle/src/removal/engines.rs",
+        rule: "it.0 == network.id",
+        broken: "it.0.is_empty()",
+        shows: "removal",
+    },
+    Break {
+        what: "removal: a restored host replaces a network before it has caught up",
+        file: "node/lifecycle/src/removal/engines.rs",
+        rule: "!evidence.cluster.is_synced",
+        broken: "false",
+        shows: "removal",
+    },
+];
+
 /// The number of seeds within which a mutation must be detected.
 const SEEDS: u64 = 12;
 
@@ -178,7 +302,7 @@ fn root() -> PathBuf {
 
 #[test]
 fn every_mutation_pattern_occurs_exactly_once_in_its_file() {
-    for Break { what, file, rule, .. } in OTHERS.iter().chain([&LOSER_WINS]) {
+    for Break { what, file, rule, .. } in OTHERS.iter().chain(&REMOVALS).chain([&LOSER_WINS]) {
         let text = fs::read_to_string(root().join(file)).expect("the file is there");
         assert_eq!(text.matches(rule).count(), 1, "{what}: in {file} there must be one {rule:?}");
     }
@@ -197,7 +321,7 @@ fn the_copied_workspace_has_every_package_that_the_simulator_needs() {
 #[test]
 fn the_simulator_detects_mutations_of_the_cores() {
     let long = env::var_os("NETDB_LONG").is_some();
-    let others = OTHERS.iter().filter(|_| long);
+    let others = OTHERS.iter().chain(&REMOVALS).filter(|_| long);
     let sound = Path::new(env!("CARGO_BIN_EXE_netdb-sim"));
     for broken in [&LOSER_WINS].into_iter().chain(others) {
         let simulator = build(broken);

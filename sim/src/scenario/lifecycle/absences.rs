@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use netdb_core::node::MemberState;
+use netnode_api::networks::Network;
 
 use super::{
     ABSENCE,
@@ -21,7 +22,7 @@ use crate::{
 };
 
 const REMOVABLE: &str = "an absent host doesn't hold a network that it is known not to use";
-const ABSENCES: usize = 8;
+const ABSENCES: usize = 12;
 /// Longer than the failure detector needs, and shorter than the store keeps the rows of a failed host.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 
@@ -47,9 +48,11 @@ pub(super) fn run(world: &mut World) -> Outcome {
     let mut lab = Lab::start(world)?;
     let mut scenes: Vec<Scene> = vec![
         remove_before_rows_arrive,
-        attach_during_the_wait,
+        use_during_the_wait,
         remove_what_the_absent_host_never_had,
+        remove_after_a_long_partition,
         replace_after_a_restore,
+        replace_from_a_backup,
         take_down_what_others_need,
         undo_beside_a_placement,
     ];
@@ -83,10 +86,10 @@ fn remove_before_rows_arrive(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -
     blog(lab, remover, action).map(drop)
 }
 
-/// The other host responds that it has no endpoint, and attaches one while the response is on its way.
-fn attach_during_the_wait(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -> Outcome {
+/// The other host responds that it has no endpoint, and begins to need the network while the response is on its way.
+fn use_during_the_wait(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -> Outcome {
     create_and_stop(lab, remover)?;
-    let action = choose(lab, [Action::Up, Action::Attach]);
+    let action = choose(lab, [Action::Up, Action::Attach, Action::Keep(true)]);
     lab.concurrent_step = Some(Step { host: other, project: Project::Blog, action });
     lab.responses = Responses::Late;
     let action = choose(lab, [Action::Down, Action::NetworkRm]);
@@ -107,6 +110,16 @@ fn remove_what_the_absent_host_never_had(
     lab.ensure(REMOVABLE, is_gone, || format!("n{other} has never learned of the network"))
 }
 
+/// Only its address range still shows that the other host may have an endpoint on a network that Docker has not created.
+fn remove_after_a_long_partition(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -> Outcome {
+    blog(lab, other, Action::NetworkCreate)?;
+    blog(lab, other, Action::Attach)?;
+    lab.converge()?;
+    lab.world.partition(&[vec![other]]);
+    lab.pass(ABSENCE)?;
+    blog(lab, remover, Action::NetworkRm).map(drop)
+}
+
 /// The other host is restored to a time at which it had an endpoint. Its later list, which lacks that endpoint, reaches it
 /// only after its start.
 fn replace_after_a_restore(lab: &mut Lab<'_>, cast @ Cast { remover, other }: Cast) -> Outcome {
@@ -121,6 +134,17 @@ fn replace_after_a_restore(lab: &mut Lab<'_>, cast @ Cast { remover, other }: Ca
     lab.converge()?;
     lab.world.partition(&[vec![other]]);
     lab.pass(ABSENCE)?;
+    replace(lab, cast).map(drop)
+}
+
+/// The remover is restored to a time before the other host had a container, and replaces the network at once.
+fn replace_from_a_backup(lab: &mut Lab<'_>, cast @ Cast { remover, other }: Cast) -> Outcome {
+    create_and_stop(lab, remover)?;
+    let backup = lab.back_up(remover);
+    blog(lab, other, Action::Up)?;
+    blog(lab, other, Action::Stop)?;
+    lab.converge()?;
+    lab.restore(remover, backup)?;
     replace(lab, cast).map(drop)
 }
 
@@ -153,6 +177,12 @@ fn undo_beside_a_placement(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -> 
 }
 
 fn remove_during_an_absence(lab: &mut Lab<'_>, cast @ Cast { remover, other }: Cast) -> Outcome {
+    // Hosts list their endpoints outside Docker only for the networks that Docker has created.
+    let is_manual = choose(lab, [true, false, false]);
+    if is_manual {
+        blog(lab, remover, Action::NetworkCreate)?;
+        lab.converge()?;
+    }
     create_and_stop(lab, remover)?;
     let used = choose(lab, [Use::None, Use::HostAccess, Use::Container, Use::OutsideDocker]);
     let action = match used {
@@ -182,7 +212,7 @@ fn remove_during_an_absence(lab: &mut Lab<'_>, cast @ Cast { remover, other }: C
     }
     lab.pass(wait)?;
     let has_rows = !restarts && wait < ABSENCE;
-    let (is_removed, must_be_removed) = if choose(lab, [true, false]) {
+    let (is_removed, must_be_removed) = if !is_manual && choose(lab, [true, true, false]) {
         (replace(lab, cast)?, matches!(used, Use::None | Use::HostAccess))
     } else {
         blog(lab, remover, Action::Down)?;
@@ -217,8 +247,11 @@ fn clear_the_stage(lab: &mut Lab<'_>) -> Outcome {
         lab.take(Step { host, project: Project::Shop, action: Action::Undo })?;
     }
     lab.converge()?;
-    // Nothing tells netnode that Podman no longer needs a network.
-    if !lab.replica(0).cluster.on_podman.is_empty() {
+    // Only the user removes a network that Docker has not created, or that Podman has used.
+    let cluster = &lab.replica(0).cluster;
+    let is_manual =
+        |it: &Network| it.labels.is_empty() || cluster.on_podman.iter().any(|on| on.0 == it.id);
+    if cluster.networks.iter().any(is_manual) {
         blog(lab, 0, Action::NetworkRm)?;
         lab.converge()?;
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netdb_gossip_core::time::Time;
 use netnode_api::networks::{Network, RemovalIntent};
-use netnode_lifecycle::kept::check_keep;
+use netnode_lifecycle::{cluster::Cluster, kept::check_keep};
 use netnode_plan::records::NetworkId;
 
 use super::{
@@ -95,6 +95,9 @@ impl Lab<'_> {
         let Removal { host, network, intent, began, ref absent } = *removal;
         self.world.note(format_args!("removal   n{host} {network} {intent:?}, without {absent:?}"));
         let with_rows = self.owners_of_endpoint_rows(host, network)?;
+        let cluster = &self.replica(host).cluster;
+        let is_kept =
+            cluster.network(&(*network.to_string()).into()).is_some_and(|it| is_kept(cluster, it));
         let record = &self.history.removals;
         let remembers = !record.restored.contains(&host);
         let mut is_excused = false;
@@ -110,9 +113,11 @@ impl Lab<'_> {
             })?;
             is_excused = true;
         }
-        if remembers && intent != RemovalIntent::Requested {
-            let need = record.needs.iter().find(|it| it.1 == network);
+        if intent != RemovalIntent::Requested {
+            let need =
+                record.needs.iter().find(|it| it.1 == network && (remembers || absent.is_empty()));
             self.ensure(NEEDED, need.is_none(), || format!("n{host} ignores {need:?}"))?;
+            self.ensure(NEEDED, !is_kept, || format!("n{host} ignores the mark of {network}"))?;
         }
         let is_awaited =
             remembers && record.agreed_networks.contains(&network) && !absent.is_empty();
@@ -154,8 +159,7 @@ impl Lab<'_> {
 
     fn needs_of(&mut self, project: Project, network: &Network) -> Vec<Need> {
         let (cluster, mut needs) = (&self.replica(0).cluster, Vec::new());
-        let is_kept = cluster.kept.contains(&*network.id) && check_keep(network).is_ok();
-        needs.extend(is_kept.then_some(Need::Kept));
+        needs.extend(is_kept(cluster, network).then_some(Need::Kept));
         needs.extend(cluster.on_podman.iter().any(|it| it.0 == network.id).then_some(Need::Podman));
         for host in 0..self.hosts.len() {
             let takes_part = self.replica(host).projects().takes_part(&network.id);
@@ -168,4 +172,8 @@ impl Lab<'_> {
         }
         needs
     }
+}
+
+fn is_kept(cluster: &Cluster, network: &Network) -> bool {
+    cluster.kept.contains(&*network.id) && check_keep(network).is_ok()
 }

@@ -41,7 +41,8 @@ pub(super) enum Action {
     PolicyRm(&'static str),
     /// `netdbctl network keep`, or the same with `--off`.
     Keep(bool),
-    /// `netdbctl network rm`.
+    /// `netdbctl network create` and `rm`.
+    NetworkCreate,
     NetworkRm,
     /// `netdbctl endpoint attach` and `detach`.
     Attach,
@@ -128,6 +129,11 @@ impl Lab<'_> {
             Action::Keep(is_kept) => {
                 let network = lab.find_network(host, project)?;
                 lab.write(host, KEPT_TABLE, &network, is_kept.then_some(""))
+            }
+            Action::NetworkCreate => {
+                let definition =
+                    CreateNetwork { name: project.network(), ..CreateNetwork::default() };
+                lab.create_network(host, &definition).map(drop)
             }
             Action::NetworkRm => {
                 let network = lab.find_network(host, project)?;

@@ -128,6 +128,7 @@ fn words(action: Action) -> Option<(&'static str, Option<String>)> {
         Action::Attach => ("attach", None),
         Action::Detach => ("detach", None),
         Action::Place { has_db: false }
+        | Action::NetworkCreate
         | Action::NetworkRm
         | Action::HostAccess(_)
         | Action::Podman => return None,
