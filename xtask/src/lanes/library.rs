@@ -46,7 +46,8 @@ pub(super) const LANE: Lane = Lane {
         let from_git = program(Some(&format!("git = '{url}'")), "")?;
         shell.run(within(&from_git, &mut cargo(["run"])))?;
         registry::check(shell, &url)?;
-        let from_path = program(Some(&format!("path = '{}/netdb'", root().display())), "")?;
+        let from_path =
+            program(Some(&format!("path = '{}/netdb/embedded'", root().display())), "")?;
         shell.run(within(&from_path, &mut cargo(["run"])))?;
         install(shell, &url)?;
         Ok(Verdict::Passed)
@@ -104,14 +105,14 @@ fn package_into(shell: &Shell, folder: &Path) -> Result<()> {
 }
 
 /// Creates a temporary Cargo package from the README's example, and appends the TOML text `tables` to its manifest. If
-/// `reexport` is set, the package depends on the `netdb` crate from that source instead of on `netdb-embedded`.
-fn program(reexport: Option<&str>, tables: &str) -> Result<TempDir> {
+/// `source` is set, the package takes `netdb-embedded` from there instead of from the registry.
+fn program(source: Option<&str>, tables: &str) -> Result<TempDir> {
     let readme = fs::read_to_string(root().join(README))?;
     let mut manifest = "[package]\nname = 'embedder'\nedition = '2024'\n".to_owned();
     for line in first_block(&readme, "toml")?.lines() {
-        match reexport.filter(|_| line.starts_with("netdb-embedded")) {
+        match source.filter(|_| line.starts_with("netdb-embedded")) {
             Some(source) => {
-                writeln!(manifest, "netdb = {{ version = '0.1', features = ['json'], {source} }}")?;
+                writeln!(manifest, "netdb-embedded = {{ features = ['json'], {source} }}")?;
             }
             None => writeln!(manifest, "{line}")?,
         }

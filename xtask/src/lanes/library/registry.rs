@@ -18,7 +18,8 @@ const RELEASE_SHARDS: &str = "owned.clear();";
 
 pub(super) fn check(shell: &Shell, url: &str) -> Result<()> {
     let source = format!("git = '{url}'");
-    let testing = format!("[dev-dependencies]\nnetdb = {{ features = ['testing'], {source} }}\n");
+    let testing =
+        format!("[dev-dependencies]\nnetdb-embedded = {{ features = ['testing'], {source} }}\n");
     let program = program(Some(&source), &testing)?;
     let (main, tests) = (program.path().join("src/main.rs"), program.path().join("src/tests.rs"));
     fs::write(main, fs::read_to_string(root().join(EXAMPLE))? + "#[cfg(test)]\nmod tests;\n")?;
