@@ -4,7 +4,7 @@
 use netdb_gossip::{Config, Inbox, Incoming, Limits, Refusal, TokenAnswer, Transport};
 use netdb_gossip_core::{
     identity::{Identity, PublicIdentity},
-    packet::ClusterTag,
+    packet::{ClusterTag, LAST_VERSION},
     token::{Token, TokenId},
 };
 use snow::{HandshakeState, StatelessTransportState};
@@ -53,16 +53,21 @@ pub fn token() -> Token {
 /// the ID of its join token.
 pub fn hello(joins: Option<TokenId>) -> [u8; HELLO] {
     let mut bytes = [0; HELLO];
-    let mode = u8::from(joins.is_some());
+    let kind = [version(joins.is_some()), u8::from(joins.is_some())];
     let parts =
-        [b"NDBs".as_slice(), &[1, mode], &ClusterTag::of(CLUSTER).0, &joins.unwrap_or_default().0];
+        [b"NDBs".as_slice(), &kind, &ClusterTag::of(CLUSTER).0, &joins.unwrap_or_default().0];
     bytes.copy_from_slice(&parts.concat());
     bytes
 }
 
 /// The bytes with which the accepting side replies to a valid hello, so that the handshake continues.
-pub fn go_on() -> [u8; REPLY] {
-    *b"NDBr\x01\0"
+pub fn go_on(joins: bool) -> [u8; REPLY] {
+    [b'N', b'D', b'B', b'r', version(joins), 0]
+}
+
+/// The version byte of a hello and its reply.
+fn version(joins: bool) -> u8 {
+    if joins { LAST_VERSION } else { 1 }
 }
 
 /// A handshake in progress.

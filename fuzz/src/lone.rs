@@ -11,7 +11,7 @@ use netdb_core::{
 };
 use netdb_gossip_core::{
     identity::{Generation, NodeId},
-    packet::{ClusterTag, Draft, MAX_MTU},
+    packet::{Agreed, ClusterTag, Draft, MAX_MTU, SharedKey},
     time::{Now, Time},
 };
 
@@ -32,6 +32,8 @@ pub struct Past {
     pub end: Time,
     /// The peer's generation (a number that increases with each start of a node) when the two nodes stopped.
     pub generation: Generation,
+    /// The secret from which the two nodes derive the key of their packets.
+    secret: Agreed,
 }
 
 /// The initial state for every input, created once.
@@ -59,7 +61,8 @@ pub fn past() -> &'static Past {
         let generation = cluster.node(1).expect("running").info().member.generation;
         let mut hosts = cluster.hosts.into_iter();
         let (host, peer) = (hosts.next().expect("one"), hosts.next().expect("two"));
-        Past { host, peer, end: cluster.now, generation }
+        let secret = peer.identity.agree(&host.identity.public()).expect("real keys");
+        Past { host, peer, end: cluster.now, generation, secret }
     })
 }
 
@@ -110,9 +113,10 @@ impl Lone {
         let mut draft = Draft::new(MAX_MTU, peer, past().generation, self.number);
         self.number += 1;
         if draft.push(ACKED, message) {
-            let key = self.node.gossip().keyring().primary().clone();
+            let key =
+                SharedKey::derive(self.node.gossip().keyring().primary(), &past().secret, me, peer);
             let tag = ClusterTag::of(CLUSTER);
-            let mut packet = draft.seal(&key, tag, Some(me), &mut entropy(self.number));
+            let mut packet = draft.seal_between(&key, tag, me, &mut entropy(self.number));
             self.call(|node, now| node.handle_packet(now, past().peer.addr, &mut packet));
         }
     }

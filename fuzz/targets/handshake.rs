@@ -139,7 +139,7 @@ async fn enter(stream: &mut TcpStream, joins: bool, changes: &Changes<'_>) -> Op
     stream.write_all(&[hello.as_slice(), &first].concat()).await.ok()?;
     let mut reply = [0; REPLY];
     stream.read_exact(&mut reply).await.ok()?;
-    if reply != go_on() {
+    if reply != go_on(joins) {
         return None;
     }
     handshake.read(&message(stream).await?)?;
@@ -181,7 +181,7 @@ async fn serve(stream: &mut TcpStream, changes: &Changes<'_>) -> Option<()> {
     stream.read_exact(&mut hello).await.ok()?;
     let mut handshake = Handshake::new(identity(3), Role::Responder, &hello, true);
     handshake.read(&message(stream).await?)?;
-    let reply = changed(&go_on(), changes.head);
+    let reply = changed(&go_on(true), changes.head);
     if let Some(raw) = changes.raw {
         stream.write_all(&[reply.as_slice(), raw].concat()).await.ok()?;
         return None;

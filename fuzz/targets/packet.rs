@@ -14,9 +14,9 @@ use netdb_fuzz::{
 use netdb_gossip_core::{
     config::Config,
     gossip::{Gossip, Member, MemberState, Output, Setup},
-    identity::{Generation, NodeId},
+    identity::{Generation, PublicIdentity},
     keyring::Keyring,
-    packet::{ClusterTag, Draft, Frames, MAX_MTU, open},
+    packet::{Agreed, ClusterTag, Draft, Frames, MAX_MTU, SharedKey, open_between},
     time::Time,
 };
 
@@ -27,8 +27,9 @@ const RAW: u8 = 0;
 const SEALED: u8 = 1;
 /// Operation code: like `SEALED`, but the fuzz input chooses the sender, the sender's generation and the packet number.
 const FORGED: u8 = 2;
-/// Operation code: like `SEALED`, but the packet names no receiver, as in a membership announcement.
-const ANNOUNCED: u8 = 3;
+/// Operation code: like `SEALED`, but the packet is sealed with the cluster key and names no receiver, as an
+/// introduction is.
+const INTRODUCED: u8 = 3;
 /// Waits for a multiple of 16 ms.
 const WAIT: u8 = 4;
 /// Operation code: makes the node under test send a frame to a peer.
@@ -42,7 +43,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     for (operation, about) in Script::new(input) {
         match operation % 6 {
             RAW => trial.give(about.to_vec()),
-            SEALED | FORGED | ANNOUNCED => {
+            SEALED | FORGED | INTRODUCED => {
                 let packet = trial.seal(operation % 6, about);
                 trial.give(packet);
             }
@@ -53,9 +54,35 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     trial.end();
 });
 
+/// The number of admitted nodes, whose public keys every node knows.
+const ADMITTED: u8 = 16;
+
+fn keys(number: u8) -> PublicIdentity {
+    PublicIdentity { sign: [number + 1; 32], exchange: [number + 1; 32] }
+}
+
+/// The secret that all pairs of nodes share, because real key agreement would dominate the run time.
+fn secret() -> Agreed {
+    Agreed::new([5; 32])
+}
+
+/// Returns the next output of `gossip`, after supplying the public keys that it requests.
+fn next_output(gossip: &mut Gossip, now: Time) -> Option<Output> {
+    loop {
+        match gossip.poll_output(at(now))? {
+            Output::KeysWanted { of, .. } => {
+                if let Some(keys) = (0..ADMITTED).map(keys).find(|keys| keys.node_id() == of) {
+                    gossip.meet(at(now), &keys);
+                }
+            }
+            output => return Some(output),
+        }
+    }
+}
+
 fn member(number: u8) -> Member {
     Member {
-        id: NodeId([number + 1; 16]),
+        id: keys(number).node_id(),
         generation: Generation(1_700_000_000),
         revision: 0,
         addr: SocketAddr::from(([10, 0, 0, number], 7946)),
@@ -77,6 +104,7 @@ fn first_node(now: Time) -> Gossip {
         entropy: Box::new(entropy(2)),
     };
     let mut gossip = Gossip::new(setup, at(now));
+    gossip.set_agreement(Box::new(|_| Some(secret())));
     let known = [1, 2].map(|number| (member(number), MemberState::Alive));
     gossip.contact(at(now), &known);
     gossip
@@ -111,7 +139,7 @@ impl Trial {
         self.number += 1;
         let (mut from, mut number) = (member(1), self.number);
         if how == FORGED {
-            from = member(script::byte(&mut about) % 16);
+            from = member(script::byte(&mut about) % ADMITTED);
             // Offset the sender's generation, usually by a small amount and sometimes to the maximum.
             let apart = i64::from(script::byte(&mut about).cast_signed());
             let apart = if apart == i64::from(i8::MAX) { i64::MAX } else { apart };
@@ -127,13 +155,16 @@ impl Trial {
                 break;
             }
         }
-        let to = (how != ANNOUNCED).then_some(member(0).id);
-        let tag = ClusterTag::of(CLUSTER);
-        draft.seal(self.keyring.primary(), tag, to, &mut entropy(self.given))
+        let (key, tag, to) = (self.keyring.primary(), ClusterTag::of(CLUSTER), member(0).id);
+        if how == INTRODUCED {
+            return draft.seal(key, tag, None, &mut entropy(self.given));
+        }
+        let key = SharedKey::derive(key, &secret(), from.id, to);
+        draft.seal_between(&key, tag, to, &mut entropy(self.given))
     }
 
     fn send(&mut self, about: &[u8]) {
-        let to = member(about.first().copied().unwrap_or(1) % 16).id;
+        let to = member(about.first().copied().unwrap_or(1) % ADMITTED).id;
         // The node may refuse to send to an unknown member.
         let _ = self.gossip.send(at(self.now), to, about.into(), 7, true);
         self.drain();
@@ -150,7 +181,7 @@ impl Trial {
     }
 
     fn drain(&mut self) {
-        while let Some(output) = self.gossip.poll_output(at(self.now)) {
+        while let Some(output) = next_output(&mut self.gossip, self.now) {
             if let Output::Packet { bytes, .. } = output {
                 assert!(bytes.len() <= MAX_MTU);
             }
@@ -179,11 +210,13 @@ fn seeds() -> Vec<Vec<u8>> {
             [
                 script::write([(SEALED, body.as_slice()), (WAIT, &[50])]),
                 script::write([(FORGED, forged.as_slice()), (WAIT, &[50])]),
-                script::write([(SEND, [1].as_slice()), (ANNOUNCED, &body), (WAIT, &[50])]),
+                script::write([(SEND, [1].as_slice()), (INTRODUCED, &body), (WAIT, &[50])]),
             ]
         })
         .collect();
     let whole = Trial::new().seal(SEALED, &[5, 0, 1, 7]);
+    // An introduction that asks for one in return.
+    seeds.push(script::write([(INTRODUCED, [9, 0, 2, 1, 7].as_slice())]));
     seeds.push(script::write([(RAW, whole.as_slice()), (RAW, whole.as_slice())]));
     seeds
 }
@@ -200,6 +233,7 @@ fn real_bodies() -> Vec<Vec<u8>> {
         entropy: Box::new(entropy(4)),
     };
     let mut pair = [first_node(now), Gossip::new(setup, at(now))];
+    pair[1].set_agreement(Box::new(|_| Some(secret())));
     pair[1].contact(at(now), &[(member(0), MemberState::Alive)]);
     let mut bodies = Vec::new();
     for round in 0..200 {
@@ -210,7 +244,7 @@ fn real_bodies() -> Vec<Vec<u8>> {
         }
         for from in [0, 1] {
             pair[from].handle_timeout(at(now));
-            while let Some(output) = pair[from].poll_output(at(now)) {
+            while let Some(output) = next_output(&mut pair[from], now) {
                 let Output::Packet { to, mut bytes } = output else { continue };
                 if to != member(u8::from(from == 0)).addr {
                     continue;
@@ -224,11 +258,13 @@ fn real_bodies() -> Vec<Vec<u8>> {
         }
         now += Duration::from_millis(20);
     }
+    assert!(!bodies.is_empty(), "the two nodes exchange packets");
     bodies
 }
 
 fn frames(packet: &mut [u8]) -> Option<Vec<u8>> {
-    let opened = open(packet, ClusterTag::of(CLUSTER), member(0).id, &keyring()).ok()?;
+    let key = SharedKey::derive(keyring().primary(), &secret(), member(0).id, member(1).id);
+    let opened = open_between(packet, ClusterTag::of(CLUSTER), member(0).id, &key).ok()?;
     Some(written(opened.frames))
 }
 

@@ -26,6 +26,7 @@ use crate::{
     limiter::{JoinSlot, Slot},
     record::split_encrypted,
     shell::Shell,
+    stop::lock,
     stream::StreamTask,
     stream_control::StreamControl,
 };
@@ -35,6 +36,9 @@ const ERROR_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a refused joiner may take to read the reason before the connection closes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The minimum interval between log lines about joiners with an outdated release, which are not authenticated.
+const OUTDATED_JOINER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A peer that completed the handshake.
 enum AcceptedPeer {
@@ -99,7 +103,7 @@ async fn serve(
     let mut stop = shell.stop();
     let outcome = tokio::select! {
         () = stop.wait() => return,
-        outcome = timeout(shell.limits.handshake, handshake(&shell, &mut stream, &slot, &owner)) => outcome,
+        outcome = timeout(shell.limits.handshake, handshake(&shell, &mut stream, from, &slot, &owner)) => outcome,
     };
     drop(slot);
     match outcome {
@@ -137,6 +141,7 @@ async fn serve(
 async fn handshake(
     shell: &Shell,
     stream: &mut TcpStream,
+    from: SocketAddr,
     slot: &Slot,
     owner: &mpsc::Sender<Incoming>,
 ) -> Result<AcceptedPeer, RejectReason> {
@@ -160,6 +165,7 @@ async fn handshake(
     let answer = query_owner(owner, |reply| Incoming::Token { token_id, reply }).await;
     let min_join_version = shell.min_join_version.load(Ordering::Relaxed);
     if hello.version < min_join_version {
+        log_outdated_joiner(shell, from, hello.version, min_join_version);
         return Err(RejectReason::Joiner(Refusal::Version, min_join_version));
     }
     match answer {
@@ -169,6 +175,18 @@ async fn handshake(
         }
         Some(TokenAnswer::Refused(refusal)) => Err(refuse(refusal)),
         None => Err(refuse(Refusal::Busy)),
+    }
+}
+
+fn log_outdated_joiner(shell: &Shell, from: SocketAddr, theirs: u8, required: u8) {
+    let mut logged_at = lock(&shell.outdated_joiner_logged_at);
+    if logged_at.is_none_or(|at| at.elapsed() >= OUTDATED_JOINER_LOG_INTERVAL) {
+        *logged_at = Some(Instant::now());
+        tracing::warn!(
+            "refused to admit the host at {}: it supports protocol versions up to {theirs}, but the cluster uses \
+             version {required}; upgrade netnode on that host",
+            from.ip()
+        );
     }
 }
 

@@ -172,7 +172,7 @@ pub(crate) enum BadReply {
 }
 
 impl Reply {
-    /// Encodes the reply to a hello. `version` must be the version in that hello, because older releases accept no
+    /// Encodes the reply to a hello. `version` must be the version in that hello, because the initiator accepts no
     /// other version. For [`Refusal::Version`], pass the version that the cluster requires instead.
     pub(crate) fn to_bytes(self, version: u8) -> [u8; REPLY_LEN] {
         let status = match self {

@@ -11,11 +11,12 @@ use std::{
 
 use netdb_gossip_core::{
     identity::NodeId,
-    packet::{ClusterTag, FIRST_VERSION},
+    packet::{ClusterTag, OLDEST_VERSION},
 };
 use tokio::{
     net::UdpSocket,
     sync::{mpsc, oneshot, watch},
+    time::Instant,
 };
 
 #[cfg(feature = "testing")]
@@ -49,6 +50,8 @@ pub(crate) struct Shell {
     pub(crate) limiter: Arc<HandshakeLimiter>,
     /// The minimum protocol version required of joining nodes.
     pub(crate) min_join_version: AtomicU8,
+    /// When the refusal of a joiner with an outdated release was last logged.
+    pub(crate) outdated_joiner_logged_at: Mutex<Option<Instant>>,
     pub(crate) tasks: Tasks,
     /// Peers for which the shutdown does not wait.
     pub(crate) abandoned: watch::Sender<BTreeSet<NodeId>>,
@@ -78,7 +81,8 @@ impl Shell {
             counters: Arc::new(Counters::default()),
             peers: Peers::new(limits.clone()),
             limiter: HandshakeLimiter::new(limits.clone()),
-            min_join_version: AtomicU8::new(FIRST_VERSION),
+            min_join_version: AtomicU8::new(OLDEST_VERSION),
+            outdated_joiner_logged_at: Mutex::new(None),
             tasks: Tasks::new(),
             abandoned: watch::Sender::default(),
             owner: channels.streams.downgrade(),

@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use netdb_sim::{
     scenario::{self, Scenario},
-    world::{self, Options, Protocol},
+    world::{self, Options},
 };
 
 const EXAMPLES: &str = "\
@@ -100,9 +100,6 @@ struct Network {
     /// The network between the hosts
     #[arg(long, default_value = "lan")]
     links: Links,
-    /// Use the first version of the protocol, as clusters with old releases do
-    #[arg(long)]
-    first_protocol: bool,
     /// A setting of every node, such as `fanout=5` or `suspicion=2s`; can be given several times
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<settings::Setting>,
@@ -138,7 +135,7 @@ impl Links {
 impl Default for Network {
     /// A LAN on which nothing goes wrong.
     fn default() -> Self {
-        Self { loss: 0.0, delay: None, links: Links::Lan, first_protocol: false, set: Vec::new() }
+        Self { loss: 0.0, delay: None, links: Links::Lan, set: Vec::new() }
     }
 }
 
@@ -155,9 +152,6 @@ impl Network {
             options.link = world::link::Link::with_delay(delay);
         }
         options.link.loss = self.loss_ppm();
-        if self.first_protocol {
-            options.protocol = Protocol::First;
-        }
         for setting in &self.set {
             // The setting was validated when the command line was parsed.
             let _ = setting.apply(&mut options.config);
@@ -182,9 +176,6 @@ impl Network {
         }
         if self.links != Links::default() {
             let _ = write!(text, " --links {}", self.links.name());
-        }
-        if self.first_protocol {
-            text.push_str(" --first-protocol");
         }
         for setting in &self.set {
             let _ = write!(text, " --set {setting}");

@@ -61,7 +61,7 @@ use self::{
 pub use self::{
     faults::{Disk, Stop},
     host::Host,
-    options::{Options, Protocol},
+    options::{Cryptography, Options},
     probe::{Probe, Want},
     rare::RARE_STATES,
     sabotage::Sabotage,

@@ -15,7 +15,7 @@ use std::{
 use netdb_sim::{
     report, scenario,
     trace::{Event, Reader},
-    world::{Options, Protocol},
+    world::{Cryptography, Options},
 };
 
 /// Scenarios that repeat one step thousands of times. Only long runs follow them to the end.
@@ -186,17 +186,17 @@ impl Reader for Lines {
 
 #[test]
 fn real_and_fake_cryptography_produce_the_same_trace() {
-    let run = |name: &str, protocol| {
+    let run = |name: &str, cryptography| {
         let scenario = scenario::named(name).expect("it is there");
         let lines = Arc::default();
-        let options = Options { protocol, ..Options::lan(4, 5) };
+        let options = Options { cryptography, ..Options::lan(4, 5) };
         let reader: Box<dyn Reader> = Box::new(Lines(Arc::clone(&lines)));
         assert!(report::run(&scenario, options, Some(reader), String::new()).ok, "{name}");
         let lines = lines.lock().expect("nobody panics");
         lines.clone()
     };
     for name in ["create", "rotation-asleep", "churn"] {
-        let (stand_in, real) = (run(name, Protocol::Last), run(name, Protocol::LastWithSecrets));
+        let (stand_in, real) = (run(name, Cryptography::Fake), run(name, Cryptography::Real));
         assert!(stand_in.len() > 1_000 && stand_in == real, "{name}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use netdb_gossip_core::packet::{ClusterTag, LAST_VERSION};
+use netdb_gossip_core::packet::{ClusterTag, LAST_VERSION, OLDEST_VERSION};
 
 use super::*;
 use crate::{
@@ -10,6 +10,7 @@ use crate::{
     handshake::{Keys, initiate},
     hello::{Hello, Mode},
     join,
+    join::join_up_to,
     record::{Record, split_encrypted},
 };
 
@@ -192,34 +193,37 @@ async fn an_outdated_joiner_is_refused_with_the_required_version() {
     let (transport, mut inbox) = bound(limits());
     let addr = transport.local_addr();
     let tag = ClusterTag::of(CLUSTER);
-    let hello = Hello { version: 1, tag, mode: Mode::Join(token().id()) };
-    let asked = replied(addr, hello.to_bytes().to_vec());
-    let Some(Incoming::Token { reply, .. }) = inbox.recv().await else { panic!("no token") };
-    transport.require_version(2);
-    reply.send(TokenAnswer::Good(token().psk())).unwrap();
-    assert_eq!(asked.await.unwrap(), *b"NDBr\x02\x04");
+    for required in [OLDEST_VERSION, OLDEST_VERSION + 1] {
+        let hello = Hello { version: required - 1, tag, mode: Mode::Join(token().id()) };
+        let asked = replied(addr, hello.to_bytes().to_vec());
+        let Some(Incoming::Token { reply, .. }) = inbox.recv().await else { panic!("no token") };
+        reply.send(TokenAnswer::Good(token().psk())).unwrap();
+        assert_eq!(asked.await.unwrap(), [b'N', b'D', b'B', b'r', required, 4]);
+        transport.require_version(required + 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joiner_retries_with_the_version_of_an_older_server() {
+    let server = server();
+    lock(&server.policy).joins = |_, _| Some(Ok(b"welcome".to_vec()));
+    let (token, identity) = (token(), identity(2));
+    let answer = join_up_to(LAST_VERSION + 1, server.addr, &token, &identity, vec![], DEADLINE);
+    assert_eq!(answer.await.unwrap().unwrap(), b"welcome");
+    server.until(|stats| (stats.joins_refused, stats.joins_answered) == (1, 1)).await;
 }
 
 #[tokio::test]
-async fn a_joiner_retries_with_the_version_of_an_older_server() {
-    let listener = std::net::TcpListener::bind(loopback()).unwrap();
-    let addr = listener.local_addr().unwrap();
-    let heard = std::thread::spawn(move || {
-        let hear = |_| {
-            let (mut stream, _) = listener.accept().unwrap();
-            let mut hello = [0; 18];
-            stream.read_exact(&mut hello).unwrap();
-            stream.write_all(b"NDBr\x01\x04").unwrap();
-            hello[4]
-        };
-        [0, 1].map(hear)
-    });
-    let error = try_join(addr, &token()).await.unwrap_err();
-    assert!(
-        matches!(error, JoinError::Version { theirs: 1, .. } | JoinError::Closed(_)),
-        "{error}"
-    );
-    assert_eq!(heard.join().unwrap(), [LAST_VERSION, 1]);
+async fn a_version_refusal_says_which_side_to_upgrade() {
+    for (theirs, advice) in [
+        (OLDEST_VERSION - 1, "upgrade netnode on the cluster's hosts"),
+        (LAST_VERSION + 1, "upgrade netnode on this host"),
+    ] {
+        let server = saying(&[b"NDBr".as_slice(), &[theirs, 4]].concat());
+        let error = try_join(server, &token()).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("uses protocol version {theirs}")), "{error}");
+        assert!(error.contains(advice), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -259,7 +263,11 @@ async fn the_server_refuses_an_oversized_join_request_that_bypasses_the_client_s
     let server = server();
     lock(&server.policy).joins = |_, _| panic!("was passed on");
     let keys = Keys { identity: identity(2), cluster: CLUSTER };
-    let hello = Hello { version: 1, tag: ClusterTag::of(CLUSTER), mode: Mode::Join(token().id()) };
+    let hello = Hello {
+        version: LAST_VERSION,
+        tag: ClusterTag::of(CLUSTER),
+        mode: Mode::Join(token().id()),
+    };
     let mut stream = tokio::net::TcpStream::connect(server.addr).await.unwrap();
     let psk = token().psk();
     let secured = initiate(&mut stream, &keys, hello, Some(&psk), None).await.unwrap();

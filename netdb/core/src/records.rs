@@ -211,7 +211,7 @@ pub struct AddressesRecord {
     pub further: Vec<SocketAddr>,
 }
 
-/// The extension that is appended to an [`AdmittedRecord`] from protocol version 3.
+/// The extension that is appended to an [`AdmittedRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionProof {
     /// Shows that a member admitted the node (see [`netdb_gossip_core::evictions`]).
@@ -221,7 +221,7 @@ pub struct AdmissionProof {
     pub farewell: Vec<u8>,
 }
 
-/// The extension that is appended to a [`VersionsRecord`] from protocol version 3.
+/// The extension that is appended to a [`VersionsRecord`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownEvictions {
     /// Hash over the evictions that the node knows.

@@ -110,13 +110,15 @@ impl Wire {
         addr: SocketAddr,
         ops: Vec<netdb_core::node::DiskOp>,
     ) -> Result<()> {
+        // Each node needs its own stream of nonces. Outside a test, use the operating system's generator.
+        let entropy = Box::new(ChaCha20Rng::seed_from_u64(100 + self.nodes.len() as u64));
         let setup = Setup {
             config: Config::lan(),
             identity,
             name: name.clone(),
             addr,
             seed: 1,
-            entropy: Box::new(ChaCha20Rng::seed_from_u64(addr.port().into())),
+            entropy,
             disk: ops.into_iter().filter_map(|op| Some((op.key, op.value?))).collect(),
         };
         self.nodes.insert(addr, Node::start(setup, self.now())?);

@@ -158,7 +158,7 @@ impl NetDb {
     async fn set_authority(
         &self,
         id: AuthorityId,
-        obey: fn(&mut Node, Now, AuthorityId) -> Result<AuthorityId, EvictError>,
+        obey: fn(&mut Node, Now, AuthorityId) -> AuthorityId,
     ) -> Result<(), AuthorityError> {
         if self.cluster().names_authority() {
             return if id.cluster() == self.cluster() {
@@ -167,7 +167,8 @@ impl NetDb {
                 Err(AuthorityError::OtherCluster)
             };
         }
-        let trusted = self.change(move |node, now| obey(node, now, id)).await?;
+        let trusted =
+            self.change(move |node, now| Ok::<_, EvictError>(obey(node, now, id))).await?;
         if trusted == id { Ok(()) } else { Err(AuthorityError::Exists(trusted)) }
     }
 

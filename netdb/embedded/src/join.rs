@@ -108,7 +108,12 @@ fn is_rejection(error: &netdb_gossip::JoinError) -> bool {
     use netdb_gossip::JoinError as E;
     matches!(
         error,
-        E::TokenUnknown | E::TokenExpired | E::ClusterFull | E::OtherCluster(_) | E::Refused(_)
+        E::TokenUnknown
+            | E::TokenExpired
+            | E::ClusterFull
+            | E::OtherCluster(_)
+            | E::Refused(_)
+            | E::Version { .. }
     )
 }
 
@@ -208,7 +213,7 @@ impl Joiner {
     }
 
     /// Sends a request to the application that [serves joiners](NetDb::serve_joiners) on `peer`, without
-    /// joining. Returns `None` if the peer has no handler, as in older releases.
+    /// joining. Returns `None` if the peer has no handler.
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
         request_from_application(&self.token, &self.identity, peer, body).await
     }
@@ -223,15 +228,17 @@ impl Joiner {
         let Self { config, name, token, identity } = self;
         let local = SocketAddr::new(config.listen.ip(), config.listen.port());
         let addr = address_to_advertise(&config, local, peers)?;
-        let mut replaced = match old {
-            Some(old) => find_predecessor(&token, &identity, peers, old).await?,
+        let replaced = match old {
+            Some(old) => Some(find_predecessor(&token, &identity, peers, old).await?),
             None => None,
         };
         let request = || Node::join_request(&name, addr, wall());
-        let adopted = adopt(&token, &ask(&token, &identity, peers, request).await?)?;
-        if let Some(old) = old.filter(|_| replaced.is_none()) {
-            replaced = Some(adopted.predecessor(old)?);
+        let (peer, welcome) = ask_any(&token, &identity, peers, request).await?;
+        if let Some(theirs) = Node::unsupported_version(&welcome) {
+            let error = netdb_gossip::JoinError::Version { addr: peer, theirs };
+            return Err(JoinError::NotAdmitted(Attempts(vec![(peer, error)])));
         }
+        let adopted = adopt(&token, &welcome)?;
         let joined = Joined {
             node: identity.node_id(),
             cluster: adopted.cluster,
@@ -278,29 +285,35 @@ pub(crate) async fn ask(
     peers: &[SocketAddr],
     request: impl Fn() -> Vec<u8>,
 ) -> Result<Vec<u8>, JoinError> {
+    Ok(ask_any(token, identity, peers, request).await?.1)
+}
+
+/// Like [`ask`], but also returns the peer that responded.
+async fn ask_any(
+    token: &Token,
+    identity: &Identity,
+    peers: &[SocketAddr],
+    request: impl Fn() -> Vec<u8>,
+) -> Result<(SocketAddr, Vec<u8>), JoinError> {
     let mut attempts = Attempts(Vec::new());
     for peer in peers {
         match netdb_gossip::join(*peer, token, identity, request(), JOIN_TIMEOUT).await {
-            Ok(answer) => return Ok(answer),
+            Ok(answer) => return Ok((*peer, answer)),
             Err(error) => attempts.0.push((*peer, error)),
         }
     }
     Err(if peers.is_empty() { JoinError::NoPeers } else { JoinError::NotAdmitted(attempts) })
 }
 
-/// Asks the members for the former node that this host replaces. Returns `None` if they run an older release without
-/// this lookup.
+/// Asks the members for the former node that this host replaces.
 async fn find_predecessor(
     token: &Token,
     identity: &Identity,
     peers: &[SocketAddr],
     old: &str,
-) -> Result<Option<NodeId>, JoinError> {
-    match ask(token, identity, peers, || Node::predecessor_request(old)).await {
-        Ok(answer) => Ok(Some(Node::predecessor_answer(&answer)??)),
-        Err(JoinError::NotAdmitted(attempts)) if attempts.0.iter().any(is_refused) => Ok(None),
-        Err(error) => Err(error),
-    }
+) -> Result<NodeId, JoinError> {
+    let answer = ask(token, identity, peers, || Node::predecessor_request(old)).await?;
+    Ok(Node::predecessor_answer(&answer)??)
 }
 
 fn is_refused((_, error): &(SocketAddr, netdb_gossip::JoinError)) -> bool {

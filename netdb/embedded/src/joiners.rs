@@ -9,8 +9,7 @@ use tokio::sync::mpsc;
 use crate::reply::Reply;
 
 /// The prefix that distinguishes an application request from a join request. It encodes two empty strings and one more
-/// byte. Join requests and lookups of a replaced node never start this way, so older releases reject the request as
-/// malformed and admit no node.
+/// byte. Join requests and lookups of a replaced node never start this way.
 const PREFIX: [u8; 3] = [0, 0, 1];
 
 type Answer = Reply<Result<Vec<u8>, JoinRefusal>>;

@@ -3,27 +3,34 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
-use netdb::{MemberInfo, MemberState, NetDb, Stopped, VersionsInfo};
+use netdb::{MemberInfo, MemberState, NetDb, Stopped};
 use netnode_api::upgrade::{BehindHost, Upgrade};
 use tokio::time::sleep;
 
 use super::{Control, convert, problem::ApiError};
-use crate::diagnose::doctor::settings::old_protocol_message;
+use crate::diagnose::doctor::settings::version_warnings;
 
 /// Interval between checks of the protocol version.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Logs when the cluster switches protocol version, and when this release is too old for that version.
+/// Logs when the cluster switches protocol version, and when a host's release is too old for that version.
 pub(crate) async fn watch(db: NetDb) {
-    let mut followed = None;
-    while let Ok(VersionsInfo { agreed, speaks, .. }) = db.versions().await {
-        if followed.is_some_and(|version| version < agreed) {
+    let (mut followed, mut logged) = (None, Vec::new());
+    while let Ok(versions) = db.versions().await {
+        let agreed = versions.agreed;
+        if followed.replace(agreed).is_some_and(|version| version < agreed) {
             tracing::info!(version = agreed, "the cluster switched to a new protocol version");
         }
-        if followed != Some(agreed) && speaks < agreed {
-            tracing::error!("{}", old_protocol_message(agreed, speaks));
+        let members = if versions.behind.is_empty() {
+            Vec::new()
+        } else {
+            db.members().await.unwrap_or_default()
+        };
+        let warnings = version_warnings(&versions, &members);
+        for warning in warnings.iter().filter(|it| !logged.contains(*it)) {
+            tracing::error!("{warning}");
         }
-        followed = Some(agreed);
+        logged = warnings;
         sleep(CHECK_INTERVAL).await;
     }
 }

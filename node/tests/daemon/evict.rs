@@ -19,11 +19,6 @@ fn state(host: &Host, of: &str) -> String {
     found.next().map_or_else(String::new, |member| member["state"].as_str().unwrap().to_owned())
 }
 
-fn follows_the_last_protocol(host: &Host) -> bool {
-    let upgrade: Value = serde_json::from_str(&host.ok("upgrade status --json")).unwrap();
-    upgrade["protocol"] == upgrade["speaks"]
-}
-
 #[test]
 fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_another_host() {
     use_fast_detection();
@@ -33,8 +28,6 @@ fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_anoth
     three.ok("scope attach blue --wait");
     three.ok("table create blue t k v --lifetime owner");
     until("the row is there", || two.ok("table dump --network blue").contains("three"));
-
-    assert!([&one, &two, &three].into_iter().all(follows_the_last_protocol));
 
     let elsewhere = two.ctl("node evict --yes three");
     assert!(elsewhere.code == 3 && elsewhere.err.contains("authority export"), "{elsewhere:?}");
@@ -106,21 +99,6 @@ fn a_key_whose_passphrase_starts_with_a_byte_order_mark_can_be_imported() {
     let input = format!("{}\nsecret\n", exported.text);
     let imported = host.ctl_with("authority import", &mut input.as_bytes(), None);
     assert_eq!(imported.code, 0, "{imported:?}");
-}
-
-#[test]
-fn evicting_a_node_is_refused_until_the_cluster_protocol_upgrade_is_finished() {
-    let mut one = Host::bare("one");
-    assert_eq!(one.netnode(&["init", "--protocol", "99"]).code, Some(2));
-    assert_eq!(one.netnode(&["init", "--protocol", "1"]).code, Some(0));
-    one.start(&[]);
-    let two = Host::joined("two", &one);
-    let early = one.ctl("node evict --yes two");
-    assert!(early.code != 0 && early.err.contains("upgrade finish"), "{early:?}");
-    until("all speak the last version", || one.ctl("upgrade finish").code == 0);
-    until("all follow", || [&one, &two].into_iter().all(follows_the_last_protocol));
-    one.ok("upgrade finish");
-    one.ok("node evict --yes two");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use siphasher::sip128::SipHasher13;
 use super::{
     content::Content,
     ipam::Ipam,
-    options::{Options, Protocol},
+    options::{Cryptography, Options},
     sabotage::Sabotage,
 };
 
@@ -148,7 +148,7 @@ impl Host {
             disk: disk.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
         };
         let mut node = Node::start(setup, now)?;
-        if options.protocol != Protocol::LastWithSecrets {
+        if options.cryptography == Cryptography::Fake {
             node.set_agreement(fake_agreement(self.public));
             node.set_signature(fake_signature);
         }

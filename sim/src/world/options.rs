@@ -13,15 +13,13 @@ use super::{
 };
 use crate::seed::Seed;
 
-/// The protocol version that a simulated cluster uses from the start.
+/// The signatures and key agreement that simulated nodes use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// The first version, as with old releases: packets are sealed with the cluster key only.
-    First,
-    /// The latest version, with cheap substitutes for signatures and key agreement.
-    Last,
-    /// The latest version with real cryptography. Behaves exactly like `Last`.
-    LastWithSecrets,
+pub enum Cryptography {
+    /// Cheap substitutes.
+    Fake,
+    /// The real algorithms. A run behaves exactly as with `Fake`.
+    Real,
 }
 
 /// The settings of a run; a scenario may change them before the world is created.
@@ -49,9 +47,9 @@ pub struct Options {
     /// Whether the scenario injects no faults and no packet loss. If so, any node that suspects another of having
     /// failed violates an invariant.
     pub calm: bool,
-    /// The version of the protocol that the cluster follows.
-    pub protocol: Protocol,
-    /// Whether the cluster is founded at the first version and immediately upgraded to `protocol`.
+    /// The signatures and key agreement of the nodes.
+    pub cryptography: Cryptography,
+    /// Whether the founder starts from a disk with unsigned rows, which it migrates.
     pub is_upgraded: bool,
     /// The virtual seconds so far, for progress output on another thread.
     pub seconds: Arc<AtomicU64>,
@@ -70,7 +68,7 @@ impl Options {
             watched: 256,
             all_see_failed: false,
             calm: false,
-            protocol: Protocol::Last,
+            cryptography: Cryptography::Fake,
             is_upgraded: false,
             seconds: Arc::default(),
         }

@@ -12,17 +12,18 @@ use netdb_core::{
 use netdb_gossip_core::{
     authority::Authority,
     identity::{Name, PublicIdentity},
-    packet::{FIRST_VERSION, LAST_VERSION},
     time::{Now, Time},
     token::Token,
 };
 use netnode_plan::numbers::allocator::Role;
 
-use super::{Protocol, World, check::replay::View};
+use super::{World, check::replay::View};
 use crate::{broken::Outcome, ledger::Issued};
 
 /// The invariant name that is reported when the scenario's own code fails, rather than a check.
 pub const SCRIPT: &str = "script";
+/// The disk key of the record that says since when a cluster signs its rows.
+const SIGNING_RECORD: &[u8] = b"s";
 
 /// A table of a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,15 +65,10 @@ impl World {
         self.settle(Duration::from_mins(2)).map(|_| ())
     }
 
-    /// Founds a single-host cluster and immediately moves it to the configured protocol version.
+    /// Founds a single-host cluster, and waits until its node is ready.
     pub fn begin_cluster(&mut self, host: usize) -> Outcome {
         self.found(host)?;
-        self.await_ready(host)?;
-        if self.options.protocol != Protocol::First && self.options.is_upgraded {
-            let moved = self.on(host, Node::finish_upgrade)?;
-            moved.map_err(|what| self.broken(SCRIPT, format!("n{host}: {what}")))?;
-        }
-        Ok(())
+        self.await_ready(host).map(drop)
     }
 
     /// Founds a cluster of one host.
@@ -83,9 +79,9 @@ impl World {
         let cluster = authority.id().cluster();
         self.authority = Some(authority);
         let Some(entry) = self.hosts.get_mut(host) else { return Ok(()) };
-        let is_old = self.options.protocol == Protocol::First || self.options.is_upgraded;
-        let version = if is_old { FIRST_VERSION } else { LAST_VERSION };
-        let ops = Node::found_at(version, cluster, &mut entropy, &entry.public, &entry.name, wall);
+        let mut ops = Node::found(cluster, &mut entropy, &entry.public, &entry.name, wall);
+        // The founder's rows are unsigned until its first start, so this leaves a disk from before signatures.
+        ops.retain(|op| !self.options.is_upgraded || op.key != SIGNING_RECORD);
         entry.member = true;
         self.fabric.write_disk(host, ops);
         self.boot(host)

@@ -73,20 +73,8 @@ const TIMED: &[Timed] = &[
     timed("message/encode", "encode a message of 10 rows", 1.0, Target::None),
     timed("message/decode", "decode it", 1.0, Target::None),
     timed(
-        "signatures/single-unsigned-writer",
-        "a single write, unsigned: its writer",
-        1.0,
-        Target::None,
-    ),
-    timed(
         "signatures/single-signed-writer",
         "a single write, signed: its writer",
-        1.0,
-        Target::None,
-    ),
-    timed(
-        "signatures/single-unsigned-receiver",
-        "a single write, unsigned: a receiver",
         1.0,
         Target::None,
     ),
@@ -97,20 +85,8 @@ const TIMED: &[Timed] = &[
         Target::None,
     ),
     timed(
-        "signatures/bulk-unsigned-writer",
-        "a row in bulk, unsigned: its writer",
-        100.0,
-        Target::None,
-    ),
-    timed(
         "signatures/bulk-signed-writer",
         "a row in bulk, signed: its writer",
-        100.0,
-        Target::None,
-    ),
-    timed(
-        "signatures/bulk-unsigned-receiver",
-        "a row in bulk, unsigned: a receiver",
         100.0,
         Target::None,
     ),

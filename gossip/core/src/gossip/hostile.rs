@@ -10,14 +10,14 @@ use rand_chacha::ChaCha20Rng;
 
 use super::{
     Gossip, Member, MemberEvent, MemberState, Output,
-    net::{Net, addr, gossip, id, keyring, member},
+    net::{Net, addr, gossip, id, keyring, member, secret},
 };
 use crate::{
     config::Config,
     identity::{ClusterId, Generation, NodeId},
     link::{Kind, MAX_STRANGERS},
     membership::testing::{message, update_of},
-    packet::{ClusterTag, Draft, DropReason},
+    packet::{ClusterTag, Draft, DropReason, LAST_VERSION, SharedKey},
     time::{Now, Time, Wall},
 };
 
@@ -25,13 +25,15 @@ fn at(micros: u64) -> Now {
     Now { mono: Time(micros), wall: Wall(1_800_000_000_000_000 + micros) }
 }
 
-fn seal(from: &Member, number: u64, to: Option<NodeId>, frames: &[(u8, Vec<u8>)]) -> Vec<u8> {
+/// Builds a packet that `from` seals for `to` with their pairwise key.
+fn seal(from: &Member, number: u64, to: NodeId, frames: &[(u8, Vec<u8>)]) -> Vec<u8> {
     let mut draft = Draft::new(9000, from.id, from.generation, number);
     for (kind, body) in frames {
         assert!(draft.push(*kind, body));
     }
+    let key = SharedKey::derive(keyring().primary(), &secret(), from.id, to);
     let mut entropy = ChaCha20Rng::seed_from_u64(number);
-    draft.seal(keyring().primary(), ClusterTag::of(ClusterId([7; 16])), to, &mut entropy)
+    draft.seal_between(&key, ClusterTag::of(ClusterId([7; 16])), to, &mut entropy)
 }
 
 /// Node 0, which knows node 1.
@@ -42,8 +44,16 @@ fn victim(config: &Config) -> Gossip {
     victim
 }
 
+/// Takes the outputs of a node for which every sender is an admitted member.
 fn drain(gossip: &mut Gossip, now: Now) -> Vec<Output> {
-    core::iter::from_fn(|| gossip.poll_output(now)).collect()
+    let mut outputs = Vec::new();
+    while let Some(output) = gossip.poll_output(now) {
+        match output {
+            Output::KeysWanted { of, .. } => gossip.use_secret(now, of, secret()),
+            output => outputs.push(output),
+        }
+    }
+    outputs
 }
 
 fn give(victim: &mut Gossip, now: Now, packet: Vec<u8>) -> Vec<Output> {
@@ -60,14 +70,13 @@ fn membership(frame: Vec<u8>) -> (u8, Vec<u8>) {
 fn bad_packets_are_counted_by_reason() {
     let mut victim = victim(&Config::lan());
     let gossip = [membership(message(member(1), member(0), 8, &[]))];
-    let plain = [(Kind::Plain as u8, vec![1])];
+    give(&mut victim, at(4), seal(&member(1), 1, id(0), &[]));
     let old = Member { generation: Generation(1), ..member(1) };
     let cases = [
-        (DropReason::OwnName, seal(&member(0), 1, Some(id(0)), &[])),
-        (DropReason::Unaddressed, seal(&member(1), 1, None, &gossip)),
-        (DropReason::Unaddressed, seal(&member(1), 2, None, &plain)),
-        (DropReason::NotOpened, seal(&member(1), 3, Some(id(2)), &gossip)),
-        (DropReason::StaleGeneration, seal(&old, 4, Some(id(0)), &[])),
+        (DropReason::OwnName, seal(&member(0), 1, id(0), &[])),
+        (DropReason::FutureVersion, vec![LAST_VERSION + 1]),
+        (DropReason::NotOpened, seal(&member(1), 3, id(2), &gossip)),
+        (DropReason::StaleGeneration, seal(&old, 4, id(0), &[])),
     ];
     for (reason, packet) in cases {
         let before = victim.stats().drops;
@@ -75,14 +84,14 @@ fn bad_packets_are_counted_by_reason() {
         assert_eq!(victim.stats().drops.get(reason), before.get(reason) + 1);
         assert_eq!(victim.stats().drops.total(), before.total() + 1);
     }
-    let once = seal(&member(1), 9, Some(id(0)), &gossip);
+    let once = seal(&member(1), 9, id(0), &gossip);
     give(&mut victim, at(6), once.clone());
-    assert_eq!(victim.stats().packets_received, 1);
+    assert_eq!(victim.stats().packets_received, 2);
     give(&mut victim, at(6), once);
     assert_eq!(victim.stats().drops.get(DropReason::Replayed), 1);
-    // A membership announcement is accepted even if the packet names no receiver, and its sender becomes a member.
+    // The sender of a membership announcement becomes a member.
     let new = membership(message(member(2), member(0), 6, &[]));
-    give(&mut victim, at(7), seal(&member(2), 1, None, &[new]));
+    give(&mut victim, at(7), seal(&member(2), 1, id(0), &[new]));
     assert_eq!(victim.member(id(2)), Some((&member(2), MemberState::Alive)));
 }
 
@@ -98,7 +107,7 @@ fn unknown_or_malformed_frames_are_skipped_and_valid_frames_in_the_packet_are_de
         membership(vec![77; 30]),
         (Kind::Plain as u8, vec![5]),
     ];
-    let outputs = give(&mut victim, at(5), seal(&member(1), 1, Some(id(0)), &frames));
+    let outputs = give(&mut victim, at(5), seal(&member(1), 1, id(0), &frames));
     assert!(outputs.contains(&Output::Received { from: id(1), frame: vec![5] }));
     assert_eq!(victim.stats().frames_ignored, 5);
     assert_eq!(victim.stats().membership.malformed, 1);
@@ -118,7 +127,7 @@ fn gossip_about_a_node_never_makes_it_list_itself_as_a_peer() {
             seen.append(&mut give(
                 &mut victim,
                 at(number * 10),
-                seal(&member(1), number, Some(id(0)), &[membership(frame)]),
+                seal(&member(1), number, id(0), &[membership(frame)]),
             ));
         }
     }
@@ -133,7 +142,7 @@ fn gossip_about_a_node_never_makes_it_list_itself_as_a_peer() {
     // revision, so it must request a new generation.
     let last = Member { revision: u16::MAX, ..member(0) };
     let frame = message(member(1), *victim.me(), 8, &[update_of(last, 0, 0)]);
-    give(&mut victim, at(1_000_001), seal(&member(1), 50, Some(id(0)), &[membership(frame)]));
+    give(&mut victim, at(1_000_001), seal(&member(1), 50, id(0), &[membership(frame)]));
     victim.handle_timeout(at(60_000_000));
     let outputs = drain(&mut victim, at(60_000_000));
     let own = MemberEvent::GenerationSeen(victim.me().generation);
@@ -147,7 +156,7 @@ fn a_node_that_is_repeatedly_declared_down_rejoins_at_a_limited_rate() {
         let now = at(step * 100_000);
         victim.handle_timeout(now);
         let frame = message(member(1), *victim.me(), 9, &[]);
-        give(&mut victim, now, seal(&member(1), step + 1, Some(id(0)), &[membership(frame)]));
+        give(&mut victim, now, seal(&member(1), step + 1, id(0), &[membership(frame)]));
     }
     // Expect the node to increment its revision once every 30 s for ten minutes, plus a few times at the start while
     // the backoff was still short.
@@ -161,13 +170,9 @@ fn many_unknown_senders_cannot_grow_the_member_list_or_link_table_beyond_their_l
     for n in 2..200usize {
         let news: Vec<_> = (2..20).map(|k| update_of(member((n + k) % 255), 0, 0)).collect();
         let frame = message(member(1), *victim.me(), 8, &news);
-        give(
-            &mut victim,
-            at(n as u64),
-            seal(&member(1), n as u64, Some(id(0)), &[membership(frame)]),
-        );
+        give(&mut victim, at(n as u64), seal(&member(1), n as u64, id(0), &[membership(frame)]));
         let stranger = message(member(n), *victim.me(), 6, &[]);
-        give(&mut victim, at(n as u64), seal(&member(n), 1, Some(id(0)), &[membership(stranger)]));
+        give(&mut victim, at(n as u64), seal(&member(n), 1, id(0), &[membership(stranger)]));
     }
     assert_eq!(victim.members().count(), 8);
     assert!(victim.stats().membership.members_refused > 100);
@@ -176,23 +181,19 @@ fn many_unknown_senders_cannot_grow_the_member_list_or_link_table_beyond_their_l
         let mut stranger = member(3);
         stranger.id.0[7] = a;
         stranger.id.0[8] = b;
-        give(
-            &mut victim,
-            at(1_000),
-            seal(&stranger, 1, Some(id(0)), &[(Kind::Acked as u8, vec![1])]),
-        );
+        give(&mut victim, at(1_000), seal(&stranger, 1, id(0), &[(Kind::Acked as u8, vec![1])]));
     }
     assert!(victim.links.len() <= MAX_STRANGERS + 8 + 1);
 }
 
 #[test]
-fn a_sender_marked_as_down_is_told_so_and_its_frames_are_not_delivered() {
+fn a_sender_marked_as_down_is_told_so_and_its_frames_are_delivered() {
     let mut victim = gossip(&Config::lan(), member(0), 1, at(0));
     victim.contact(at(2), &[(member(1), MemberState::Down), (member(2), MemberState::Alive)]);
     drain(&mut victim, at(2));
-    let packet = seal(&member(1), 1, Some(id(0)), &[(Kind::Acked as u8, vec![1])]);
+    let packet = seal(&member(1), 1, id(0), &[(Kind::Acked as u8, vec![1])]);
     let outputs = give(&mut victim, at(3), packet);
-    assert!(!outputs.iter().any(|output| matches!(output, Output::Received { .. })));
+    assert!(outputs.contains(&Output::Received { from: id(1), frame: vec![1] }));
     assert!(outputs.iter().any(|o| matches!(o, Output::Packet { to, .. } if *to == addr(1))));
     assert_eq!(victim.stats().from_down, 1);
 }
@@ -250,7 +251,7 @@ proptest! {
         let mut now = 10;
         for (number, (sender, frames, pause)) in packets.into_iter().enumerate() {
             now += pause;
-            let packet = seal(&sender, number as u64 + 1, Some(id(0)), &frames);
+            let packet = seal(&sender, number as u64 + 1, id(0), &frames);
             give(&mut victim, at(now), packet);
             while victim.poll_timeout().is_some_and(|due| due.0 <= now) {
                 victim.handle_timeout(at(now));

@@ -19,6 +19,7 @@ use crate::{
     config::Config,
     identity::{ClusterId, Generation, NodeId},
     keyring::Keyring,
+    packet::Agreed,
     time::{Now, Time, Wall},
 };
 
@@ -79,6 +80,16 @@ pub(crate) fn member(index: usize) -> Member {
 
 pub(crate) fn keyring() -> Keyring {
     Keyring::generate(&mut ChaCha20Rng::from_seed([9; 32]))
+}
+
+/// The secret that every pair of test nodes shares. Their IDs are not derived from keys, so they can't agree on one.
+pub(crate) fn secret() -> Agreed {
+    Agreed::new([5; 32])
+}
+
+/// Gives `gossip` the secret that it shares with node `index`.
+pub(crate) fn acquaint(gossip: &mut Gossip, now: Now, index: usize) {
+    gossip.use_secret(now, id(index), secret());
 }
 
 pub(crate) fn gossip(config: &Config, member: Member, seed: u64, now: Now) -> Gossip {
@@ -177,11 +188,11 @@ impl Net {
                 Output::Late { to, token, .. } => node.late.push((to, token)),
                 Output::Lost { to, token, frame, .. } => node.lost.push((to, token, frame)),
                 Output::UnknownKey { .. } => node.unknown_keys += 1,
+                Output::KeysWanted { of, .. } => node.gossip.use_secret(now, of, secret()),
                 Output::Duplicate(_)
                 | Output::NewerVersion(_)
                 | Output::Rerouted { .. }
                 | Output::OutdatedVersion { .. }
-                | Output::KeysWanted { .. }
                 | Output::Introduced { .. } => {}
             }
         }

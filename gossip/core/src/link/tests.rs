@@ -7,7 +7,7 @@ use crate::{
     config::Config,
     gossip::{
         Gossip, Member, MemberEvent, MemberState, Output, SendError,
-        net::{Net, addr, gossip, id, member},
+        net::{Net, acquaint, addr, gossip, id, member},
     },
     identity::Generation,
     time::{Now, Time, Wall},
@@ -77,6 +77,7 @@ fn an_ack_is_piggybacked_on_the_response() {
     let now = Now { mono: Time(1), wall: Wall(1) };
     let [mut one, mut two] = [0, 1].map(|index| {
         let mut gossip = gossip(&Config::lan(), member(index), 1, now);
+        acquaint(&mut gossip, now, 1 - index);
         gossip.contact(now, &[(member(1 - index), MemberState::Alive)]);
         packets(&mut gossip, now);
         gossip

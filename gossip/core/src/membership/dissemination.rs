@@ -255,6 +255,7 @@ mod tests {
     fn an_update_already_received_by_gossip_is_still_forwarded_once_down_the_broadcast_tree() {
         let (me, src, last) = (member(1), member(0), member(2));
         let mut node = settled(1);
+        node.expect_leave(member(9).id, member(9).generation);
         let down = [testing::update_of(member(9), LEAVE_INCARNATION, 2)];
         let mut tell = |kind| {
             let frame = testing::message(src, me, kind, &down);

@@ -35,9 +35,6 @@ pub enum DropReason {
     /// directory.
     #[error("packet claims to come from this host")]
     OwnName,
-    /// The packet has no recipient ID, which is allowed only for announcements.
-    #[error("packet has no recipient and is not an announcement")]
-    Unaddressed,
     /// The sender's generation is impossibly high (see [`Generation::highest_at`]).
     ///
     /// [`Generation::highest_at`]: crate::identity::Generation::highest_at
@@ -47,7 +44,7 @@ pub enum DropReason {
 
 impl DropReason {
     /// Every reason, in the order of its counter.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 11] = [
         Self::Truncated,
         Self::Oversized,
         Self::FutureVersion,
@@ -58,7 +55,6 @@ impl DropReason {
         Self::Replayed,
         Self::StaleGeneration,
         Self::OwnName,
-        Self::Unaddressed,
         Self::FutureGeneration,
     ];
 
@@ -75,7 +71,6 @@ impl DropReason {
             Self::Replayed => "replayed",
             Self::StaleGeneration => "stale_generation",
             Self::OwnName => "own_name",
-            Self::Unaddressed => "unaddressed",
             Self::FutureGeneration => "future_generation",
         }
     }

@@ -84,7 +84,7 @@ fn decrypting_a_packet_returns_the_header_and_frames_that_were_encrypted() {
 /// `docs/internals/protocol.md`.
 #[test]
 fn a_sealed_packet_matches_its_test_vector() {
-    let mut draft = Draft::new(1400, PEER, Generation(1), 2);
+    let mut draft = Draft::new(1400, PEER, Generation(1), 2).of_version(FIRST_VERSION);
     assert!(draft.push(3, b"hello"));
     let key = Key::from_secret(1, zeroize::Zeroizing::new([9; 32]));
     let packet = draft.seal(&key, tag(), Some(ME), &mut Fixed);
@@ -196,9 +196,7 @@ fn each_kind_of_invalid_packet_has_the_right_drop_reason() {
     assert_eq!(reason(good[..MIN_PACKET - 1].to_vec()), Some(DropReason::Truncated));
     assert_eq!(reason(good[..MIN_PACKET].to_vec()), Some(DropReason::NotOpened));
     assert_eq!(changed(0, 0), Some(DropReason::Malformed));
-    assert_eq!(changed(0, LAST_VERSION), Some(DropReason::NotOpened));
-    assert_eq!(changed(0, LAST_VERSION + 1), Some(DropReason::FutureVersion));
-    assert_eq!(reason(vec![LAST_VERSION + 1]), Some(DropReason::FutureVersion));
+    assert_eq!(changed(0, FIRST_VERSION), Some(DropReason::NotOpened));
     assert_eq!(changed(1, 2), Some(DropReason::Malformed));
     assert_eq!(changed(1, 0), Some(DropReason::NotOpened));
     assert_eq!(changed(2, !good[2]), Some(DropReason::OtherCluster));
@@ -206,14 +204,7 @@ fn each_kind_of_invalid_packet_has_the_right_drop_reason() {
     assert_eq!(changed(14, !good[14]), Some(DropReason::NotOpened));
     assert_eq!(reason(seal(draft(1400), Some(PEER))), Some(DropReason::NotOpened));
     assert_eq!(reason(seal(draft(1400), None)), None);
-    let proven = |version: u8, flags: u8| {
-        let mut packet = good.clone();
-        (packet[0], packet[1]) = (version, flags);
-        reason(packet)
-    };
-    assert_eq!(proven(PROVEN_SINCE - 1, 3), Some(DropReason::Malformed), "not known then");
-    assert_eq!(proven(PROVEN_SINCE, 2), Some(DropReason::Malformed), "for nobody");
-    assert_eq!(proven(PROVEN_SINCE, 3), Some(DropReason::NotOpened));
+    assert_eq!(changed(1, 3), Some(DropReason::NotOpened));
     let zeros = sealed_body(&[0; 18]);
     assert_eq!((zeros.len(), reason(zeros)), (MIN_PACKET, None));
     assert_eq!(reason(sealed_body(&[0; 19])), Some(DropReason::Malformed));
@@ -283,13 +274,12 @@ fn dropped_packets_are_counted_by_reason_and_the_counter_names_are_stable() {
             "replayed",
             "stale_generation",
             "own_name",
-            "unaddressed",
             "future_generation",
         ]
     );
-    assert!(drops.iter().map(|(_, count)| count).eq(1..=12));
+    assert!(drops.iter().map(|(_, count)| count).eq(1..=11));
     assert_eq!(drops.get(DropReason::Oversized), 2);
-    assert_eq!(drops.total(), 78);
+    assert_eq!(drops.total(), 66);
 }
 
 #[test]

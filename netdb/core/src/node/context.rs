@@ -38,9 +38,9 @@ pub(super) use cx;
 /// The channel on which a message arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Channel {
-    /// A packet, sealed with the key that all members share.
+    /// A packet.
     Frame,
-    /// A stream, which authenticates the sender.
+    /// A stream, which has its own session keys.
     Stream,
 }
 

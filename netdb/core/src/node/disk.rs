@@ -67,7 +67,7 @@ pub(super) struct Attachment {
     pub(super) attached: bool,
 }
 
-/// The last restart that this node announced to its peers. Older releases neither write nor read this record.
+/// The last restart that this node announced to its peers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct AnnouncedRestart {
     /// The generation that ended.
@@ -111,7 +111,7 @@ pub(crate) struct LoadedState {
     pub(super) generation: Generation,
     pub(super) clock: u64,
     pub(super) keyring: Keyring,
-    /// The address at which the node last took part; older releases did not store it.
+    /// The address at which the node last took part, if it is stored.
     pub(super) last_addr: Option<SocketAddr>,
     /// The known evictions; empty if no node was ever evicted.
     pub(super) evictions: Evictions,
@@ -120,8 +120,9 @@ pub(crate) struct LoadedState {
     pub(super) lease: Option<Wall>,
     pub(super) restart: Option<AnnouncedRestart>,
     pub(super) marked: Option<MarkedWriters>,
-    /// See [`Node::missed_deletions`](super::Node::missed_deletions). Older releases ignore this record.
+    /// See [`Node::missed_deletions`](super::Node::missed_deletions).
     pub(super) missed_deletions: Vec<(Name, NodeId)>,
+    /// `None` on a disk that was written under a protocol version without signatures.
     pub(super) signing: Option<SignedSince>,
     /// All stored row manifests, by network. The entries in `rows` are already linked to them.
     pub(super) manifests: Vec<(Name, Arc<Manifest>)>,
@@ -134,7 +135,7 @@ pub(crate) struct LoadedState {
 
 /// Changes waiting for the next commit.
 #[derive(Debug, Default)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     pending: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     last_commit: u64,
 }

@@ -259,8 +259,8 @@ impl Node {
         self.requests.send_request(cx!(self), now, to, topic, body, Channel::Frame)
     }
 
-    /// Like [`Node::request`], but no third node can read or forge the request or response: both travel on
-    /// streams, never under the shared cluster key.
+    /// Like [`Node::request`], but the request and the response both travel on streams, whose session keys
+    /// are discarded afterwards.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -345,7 +345,9 @@ impl Node {
                 self.keys.handle_unknown_key(cx!(self), now, from);
             }
             gossip::Output::NewerVersion(version) => self.follow_version(now, version),
-            gossip::Output::OutdatedVersion { from } => self.handle_outdated(now, from),
+            gossip::Output::OutdatedVersion { from, version } => {
+                self.handle_outdated(now, from, version)
+            }
             gossip::Output::Duplicate(other) => self.handle_duplicate(now, other),
             gossip::Output::Rerouted { to, is_lost } => {
                 self.members.handle_reroute(&mut self.env, to, is_lost);
@@ -399,8 +401,8 @@ impl Node {
             Message::Gone { network, gone, forgotten: true } => {
                 self.handle_forgotten(now, &network, &gone);
             }
-            // Answer a request for the cluster keys only on a stream, which is encrypted between the two nodes. The
-            // keys must never be sent in a packet that other members could decrypt.
+            // Answer a request for the cluster keys only on a stream, which works even if the two nodes share no
+            // cluster key.
             Message::KeysWanted if channel == Channel::Stream => keys::send_keys(cx!(self), from),
             Message::Keys { keyring, admitted } if channel == Channel::Stream => {
                 self.handle_keys(now, from, keyring, admitted);

@@ -13,15 +13,14 @@ use netdb_gossip_core::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{admission::Adopted, membership::Membership, store::Store};
+use super::{membership::Membership, store::Store};
 use crate::records::{self, AdmittedRecord};
 
 /// The maximum number of names listed in an error.
 const MAX_LISTED: usize = 32;
 
 /// A request to look up the old node that a reinstalled host replaces, sent in place of a join request. A join request
-/// begins with the joining node's name. That field is empty here, so older releases reject the lookup as malformed
-/// instead of admitting a node.
+/// begins with the joining node's name. That field is empty here, so the two requests can't be confused.
 #[derive(Debug, Serialize, Deserialize)]
 struct PredecessorRequest {
     no_name: String,
@@ -37,7 +36,7 @@ struct Candidate {
     generation: Generation,
 }
 
-/// Why no predecessor was found. Older releases decode this type, so variants must not be added.
+/// Why no predecessor was found. This type is sent to the joining node, so a new variant needs a protocol version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NoPredecessor {
     /// No member that is down has this name or id.
@@ -96,17 +95,6 @@ fn candidates(members: &Membership, store: &Store) -> Vec<Candidate> {
 /// Encodes a lookup of the node with the name or ID `old`.
 pub(super) fn encode_request(old: &str) -> Vec<u8> {
     codec::encode(&PredecessorRequest { no_name: String::new(), old: old.to_string() })
-}
-
-impl Adopted {
-    /// Finds the predecessor among the nodes in the welcome, for members that don't support the lookup.
-    ///
-    /// # Errors
-    /// See [`NoPredecessor`].
-    pub fn predecessor(&self, old: &str) -> Result<NodeId, NoPredecessor> {
-        let candidates: Vec<Candidate> = self.admitted.iter().map(admitted).collect();
-        find(&candidates, old)
-    }
 }
 
 fn admitted(record: &AdmittedRecord) -> Candidate {
@@ -189,6 +177,6 @@ mod tests {
     #[test]
     fn a_lookup_of_the_node_to_replace_cannot_be_mistaken_for_a_join_request() {
         let request = encode_request("b");
-        assert!(codec::decode::<Name>(&request[..1]).is_err(), "older members refuse it");
+        assert!(codec::decode::<Name>(&request[..1]).is_err());
     }
 }

@@ -17,6 +17,7 @@ mod internals;
 mod laws;
 mod learn;
 mod leaves;
+mod migration;
 mod net;
 mod parity;
 mod requests;
@@ -42,7 +43,7 @@ use netdb_gossip_core::{
 };
 use rand::SeedableRng;
 
-use self::net::{DELAY, Net, name};
+use self::net::{DELAY, NEXT_VERSION, Net, ORIGINS, Origin, name};
 use super::{disk::Disk, *};
 use crate::{
     config::Config,
@@ -329,11 +330,10 @@ fn a_node_that_is_not_admitted_to_the_cluster_starts_no_key_rotation() {
     // This is the highest epoch accepted in a key record. A node accepts a higher epoch only if it holds that key.
     let epoch = 1 + (1 << 20);
     let record = KeyRecord { epoch, stage: KeyStage::RemoveOlder, made_at: 1 };
-    let nodes = [net.id(0), net.id(1)];
+    for index in 0..2 {
+        net.call(index, Node::end_own_admission);
+    }
     net.call(1, |node, now| {
-        for admitted in nodes {
-            node.write_record(now, records::ADMITTED, &admitted.0, None);
-        }
         node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
     });
     net.run(Duration::from_secs(2 * 60));
@@ -475,6 +475,7 @@ fn a_delete_replicates_even_if_earlier_writes_of_its_writer_were_lost_permanentl
         let writer = Writer { generation: Generation(1), ..standing.dot.writer };
         let dot = Dot { writer, sequence: 5 };
         let entry = Arc::new(Entry::new(standing.row.clone(), dot, standing.at + 1, None));
+        node.sign_for(&network, &entry);
         let row = Unpacked { entry, age: Duration::ZERO };
         node.handle_rows(now, peer, &network, [row].into());
     });

@@ -66,7 +66,8 @@ fn assert_consistent(replica: &Replica) {
     let held: Vec<_> = replica.places(0, u64::MAX).collect();
     let aside = replica.aside().filter(|entry| !entry.is_tombstone()).count();
     assert_eq!(held.len(), live.len() + aside);
-    let hash = held.iter().fold(0u64, |hash, e| hash.wrapping_add(e.mark()));
+    let hash =
+        held.iter().fold(0u64, |hash, e| hash.wrapping_add(e.mark()).wrapping_add(e.content()));
     assert_eq!(replica.hash(), hash);
 }
 

@@ -24,8 +24,7 @@ pub struct Batch {
     runs: Vec<Run>,
     writes: Vec<Packed>,
     tombstones: Vec<Tombstone>,
-    /// The signatures of the batch's writes. The list is empty before protocol version 6, because older releases reject
-    /// a batch that has any.
+    /// The signatures of the batch's writes.
     manifests: Vec<manifests::Packed>,
 }
 

@@ -1,6 +1,6 @@
 //! Reports an invalid configuration file, unsafe settings, an exhausted cluster key, and hosts whose release is too old.
 
-use netdb::{KeysInfo, MemberInfo, Stopped, VersionsInfo};
+use netdb::{KeysInfo, MemberInfo, NodeId, Stopped, VersionsInfo};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::unprivileged_ports;
 use netnode_plan::host::firewall::SOURCE_PORTS;
@@ -51,23 +51,20 @@ fn max_epoch_warning(keys: &KeysInfo) -> Option<String> {
 }
 
 /// Returns a warning for each host that does not support the cluster's protocol version.
-fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<String> {
-    let protocol = versions.agreed;
-    if versions.speaks < protocol {
-        return vec![old_protocol_message(protocol, versions.speaks)];
+pub(crate) fn version_warnings(versions: &VersionsInfo, members: &[MemberInfo]) -> Vec<String> {
+    let (protocol, speaks) = (versions.agreed, versions.speaks);
+    if speaks < protocol {
+        return vec![format!(
+            "this host is cut off from the cluster: it supports protocol versions up to {speaks}, but the cluster \
+             uses version {protocol}. Upgrade netnode on this host"
+        )];
     }
-    let left_out = versions.behind.iter().filter(|(_, speaks)| *speaks < protocol);
-    let names = left_out.map(|(node, speaks)| (host_name_in(members, *node), *speaks));
-    names.map(|(name, speaks)| cut_off(&format!("host {name}"), &name, protocol, speaks)).collect()
-}
-
-pub(crate) fn old_protocol_message(protocol: u8, speaks: u8) -> String {
-    cut_off("this host", "this host", protocol, speaks)
-}
-
-fn cut_off(subject: &str, name: &str, protocol: u8, speaks: u8) -> String {
-    format!(
-        "{subject} is cut off from the cluster: it supports protocol versions up to {speaks}, but \
-         the cluster uses version {protocol}. Upgrade netnode on {name}"
-    )
+    let cut_off = |(node, used): &(NodeId, u8)| {
+        let name = host_name_in(members, *node);
+        format!(
+            "host {name} is cut off from the cluster: its release uses protocol version {used}, but the cluster \
+             requires version {protocol}. Upgrade netnode on {name}"
+        )
+    };
+    versions.behind.iter().filter(|(_, used)| *used < protocol).map(cut_off).collect()
 }

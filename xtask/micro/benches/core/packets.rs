@@ -9,7 +9,7 @@ use netdb_core::wire;
 use netdb_gossip_core::{
     identity::{ClusterId, Generation, NodeId},
     keyring::{Key, Keyring},
-    packet::{Agreed, ClusterTag, Draft, PROVEN_SINCE, SharedKey, open, open_between},
+    packet::{Agreed, ClusterTag, Draft, SharedKey, open, open_between},
 };
 use rand_chacha::{
     ChaCha20Rng,
@@ -55,7 +55,7 @@ fn sealed(criterion: &mut Criterion) {
     let shared = SharedKey::derive(keyring.primary(), &Agreed::new([4; 32]), me, NodeId([2; 16]));
     group.bench_function("seal-open-between-two", |bencher| {
         bencher.iter_batched(
-            || draft().of_version(PROVEN_SINCE),
+            draft,
             |draft| {
                 let mut bytes = draft.seal_between(&shared, cluster, me, &mut entropy);
                 assert!(bytes.len() > MTU - 8);

@@ -1,5 +1,4 @@
-//! Benchmarks the cost of signatures by sending the same writes between two nodes, once with the last unsigned protocol
-//! version and once with the first signed version. The number of bytes sent is printed to standard error.
+//! Benchmarks signed writes between two nodes. The number of bytes sent is printed to standard error.
 
 use std::time::{Duration, Instant};
 
@@ -8,10 +7,7 @@ use netdb_core::{
     config::Config,
     node::{Node, Operation, Output, Setup},
 };
-use netdb_gossip_core::{
-    identity::{ClusterId, Identity},
-    packet::SIGNED_SINCE,
-};
+use netdb_gossip_core::identity::{ClusterId, Identity};
 use rand_chacha::{ChaCha20Rng, rand_core::SeedableRng};
 
 use crate::tables::{at, name, network, write};
@@ -26,18 +22,16 @@ const STEP_US: u64 = 2_000;
 pub(crate) fn measure(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("signatures");
     for (kind, rows) in [("single", 1), ("bulk", BULK)] {
-        for (form, version) in [("unsigned", SIGNED_SINCE - 1), ("signed", SIGNED_SINCE)] {
-            let mut pair = Pair::start(version);
-            let bytes = (0..100).map(|_| pair.round(rows).1).sum::<usize>();
-            let each = f64::from(u32::try_from(bytes).unwrap()) / f64::from(100 * rows);
-            eprintln!("signatures/{kind}-{form}: {each:.1} bytes for a row");
-            for (side, index) in [("writer", 0), ("receiver", 1)] {
-                group.bench_function(format!("{kind}-{form}-{side}"), |bencher| {
-                    bencher.iter_custom(|rounds| {
-                        (0..rounds).filter_map(|_| pair.round(rows).0.get(index).copied()).sum()
-                    });
+        let mut pair = Pair::start();
+        let bytes = (0..100).map(|_| pair.round(rows).1).sum::<usize>();
+        let each = f64::from(u32::try_from(bytes).unwrap()) / f64::from(100 * rows);
+        eprintln!("signatures/{kind}-signed: {each:.1} bytes for a row");
+        for (side, index) in [("writer", 0), ("receiver", 1)] {
+            group.bench_function(format!("{kind}-signed-{side}"), |bencher| {
+                bencher.iter_custom(|rounds| {
+                    (0..rounds).filter_map(|_| pair.round(rows).0.get(index).copied()).sum()
                 });
-            }
+            });
         }
     }
     group.finish();
@@ -51,7 +45,7 @@ struct Pair {
 }
 
 impl Pair {
-    fn start(version: u8) -> Self {
+    fn start() -> Self {
         let mut pair = Self { nodes: Vec::new(), now_us: 0, written: 0 };
         for index in 0..2_u8 {
             let mut entropy = ChaCha20Rng::seed_from_u64(index.into());
@@ -59,8 +53,7 @@ impl Pair {
             let (now, name, addr) =
                 (at(pair.now_us), name(&format!("n{index}")), ([10, 0, 0, index + 1], 7946).into());
             let ops = match pair.nodes.first_mut() {
-                None => Node::found_at(
-                    version,
+                None => Node::found(
                     ClusterId([7; 16]),
                     &mut entropy,
                     &identity.public(),

@@ -12,7 +12,7 @@ use crate::{
     identity::{ClusterId, Identity},
     keyring::Keyring,
     membership::testing::{message, update_of},
-    packet::{ClusterTag, FIRST_VERSION, LAST_VERSION},
+    packet::{ClusterTag, FIRST_VERSION, LAST_VERSION, OLDEST_VERSION},
     time::{Time, Wall},
 };
 
@@ -142,9 +142,7 @@ fn frames_with_a_forged_sender_are_not_delivered() {
     let [mut zero, mut one] = acquainted();
     assert_eq!(received(&give(&mut zero, at(1), said(&mut one, at(1), b"a").remove(0))), [b"a"]);
     let later = member(1).generation.0 + 1000;
-    // Send forged packets both during and after the grace period in which old protocol versions are still accepted.
-    for (now, version) in [(2, FIRST_VERSION), (3, 2), (40_000_000, 2), (40_000_001, LAST_VERSION)]
-    {
+    for (now, version) in [(2, FIRST_VERSION), (3, OLDEST_VERSION - 1), (4, LAST_VERSION)] {
         for frame in [(PLAIN, &b"forged"[..]), (Kind::Acked as u8, b"forged")] {
             let told = give(&mut zero, at(now), forged(version, later, frame));
             assert!(received(&told).is_empty(), "version {version}");
@@ -160,8 +158,52 @@ fn frames_with_a_forged_sender_are_not_delivered() {
 fn a_forged_packet_claiming_a_peer_restarted_does_not_block_the_peers_real_packets() {
     let [mut zero, mut one] = acquainted();
     let later = member(1).generation.0 + 1000;
-    assert_eq!(received(&give(&mut zero, at(1), forged(2, later, (PLAIN, b"x")))), [b"x"]);
+    assert!(
+        received(&give(&mut zero, at(1), forged(LAST_VERSION, later, (PLAIN, b"x")))).is_empty()
+    );
     assert_eq!(received(&give(&mut zero, at(2), said(&mut one, at(2), b"a").remove(0))), [b"a"]);
+}
+
+#[test]
+fn an_unsupported_version_is_reported_and_dropped_even_in_the_grace_period_of_an_upgrade() {
+    let [mut zero, _] = acquainted();
+    zero.set_last_version(LAST_VERSION + 1);
+    zero.follow_version(at(0), LAST_VERSION + 1);
+    let (from, me) = (member(1), member(0).id);
+    let agreed = identity(1).agree(&identity(0).public()).unwrap();
+    let key = packet::SharedKey::derive(keyring().primary(), &agreed, me, from.id);
+    for (now, version, is_accepted) in
+        [(1, OLDEST_VERSION - 1, false), (2, LAST_VERSION, true), (40_000_000, LAST_VERSION, false)]
+    {
+        let mut draft = Draft::new(1400, from.id, from.generation, now).of_version(version);
+        assert!(draft.push(PLAIN, b"a"));
+        let packet = draft.seal_between(&key, ClusterTag::of(CLUSTER), me, &mut entropy(8));
+        let told = give(&mut zero, at(now), packet);
+        assert_eq!(received(&told).len(), usize::from(is_accepted), "version {version}");
+        assert_eq!(
+            told.contains(&Output::OutdatedVersion { from: from.id, version }),
+            !is_accepted
+        );
+    }
+}
+
+/// Release 0.5.0 sends its checks with this version byte too.
+#[test]
+fn duplicate_checks_are_sent_and_answered_with_the_first_version_byte() {
+    let mut copies = [node(0), node(0)];
+    copies[1].entropy = Box::new(entropy(77));
+    copies[0].ask_duplicate(addr(1));
+    let mut found = 0;
+    for from in [0, 1, 0, 1] {
+        for output in outputs(&mut copies[from], at(1)) {
+            found += usize::from(matches!(output, Output::Duplicate(_)));
+            if let Output::Packet { mut bytes, .. } = output {
+                assert_eq!(bytes[0], FIRST_VERSION);
+                copies[1 - from].handle_packet(at(1), addr(1), &mut bytes);
+            }
+        }
+    }
+    assert_eq!(found, 2);
 }
 
 #[test]
@@ -241,7 +283,7 @@ fn forged_packets_from_unknown_senders_are_not_answered_or_queued() {
         })
     };
     // The attacker can read the plaintext header, and alters the sender ID or the proof of the cluster key.
-    for (at_byte, version) in [(38, LAST_VERSION), (37, LAST_VERSION), (38, PROVEN_SINCE)] {
+    for (at_byte, version) in [(38, LAST_VERSION), (37, LAST_VERSION), (38, OLDEST_VERSION - 1)] {
         let mut forged = real.clone();
         (forged[0], forged[at_byte]) = (version, forged[at_byte] ^ 1);
         assert!(!is_answered(&give(&mut zero, at(2), forged)));

@@ -61,17 +61,8 @@ impl Membership {
     /// How long this node waits before acting, so that higher-ranked live nodes can act first. Nodes are
     /// ranked by rendezvous hashing of `about`.
     pub(crate) fn turn_delay(&self, about: &[u8]) -> Duration {
-        self.turn_delay_among(about, self.live())
-    }
-
-    /// Like [`Self::turn_delay`], but only `nodes` are ranked.
-    pub(crate) fn turn_delay_among(
-        &self,
-        about: &[u8],
-        nodes: impl Iterator<Item = NodeId>,
-    ) -> Duration {
         let own = rendezvous::bid(about, &self.id);
-        let before = nodes.filter(|node| rendezvous::bid(about, node) > own).count();
+        let before = self.live().filter(|node| rendezvous::bid(about, node) > own).count();
         TURN_TIMEOUT * u32::try_from(before).unwrap_or(u32::MAX)
     }
 

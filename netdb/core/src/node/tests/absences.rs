@@ -19,9 +19,7 @@ fn cluster(count: usize) -> Net {
         (config.give_up_after, config.max_members) = (Some(GIVEN_UP), 10);
         config.tombstone_life = MINUTE;
     });
-    net.run(Duration::from_secs(2));
-    net.call(0, Node::finish_upgrade).unwrap();
-    net.run(Duration::from_secs(2));
+    net.run(Duration::from_secs(4));
     net
 }
 
@@ -143,17 +141,6 @@ fn clock_jumps_neither_hasten_nor_prevent_declaring_a_failed_host_dead() {
         net.run(GIVEN_UP * 2);
         assert!(is_given_up(&net, 2));
     }
-}
-
-#[test]
-fn no_host_is_declared_dead_while_a_member_runs_an_older_release() {
-    let mut net = Net::with(3, |config| config.give_up_after = Some(MINUTE));
-    net.hosts[1].speaks = 3;
-    net.start(1);
-    net.hosts[2].node = None;
-    net.run(MINUTE * 15);
-    assert_eq!(net.node(0).protocol_version(), 3);
-    assert!(net.node(0).record_rows(records::ABSENT).is_empty());
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn measure(net: &mut Net, workload: impl FnOnce(&mut Net)) -> Cost {
 
 #[test]
 fn fixed_workloads_stay_within_their_allocation_message_and_signature_budgets() {
-    let mut net = Net::signed(NODES, |_| {});
+    let mut net = Net::new(NODES);
     net.attach_all();
     net.run(SECOND * 30);
     let identities = net.hosts.iter().map(|host| (host.identity.public(), host.identity.clone()));

@@ -5,7 +5,7 @@ use super::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn cluster(count: usize) -> Net {
-    let mut net = Net::signed(count, |_| {});
+    let mut net = Net::new(count);
     net.attach_all();
     net.run(SECOND * 3);
     net

@@ -2,8 +2,6 @@
 
 use alloc::format;
 
-use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
-
 use super::*;
 
 /// Lets node 0 overwrite a row of `network` every millisecond, until all of `waiting` are in sync there.
@@ -53,10 +51,10 @@ pub(super) fn write_shared(
 /// The allocator relies on this in the cluster network.
 #[test]
 fn a_restarted_node_is_in_sync_only_without_the_rows_whose_tombstones_it_has_missed() {
-    for (version, network) in
-        [(FIRST_VERSION, "net"), (LAST_VERSION, "net"), (LAST_VERSION, CLUSTER_NETWORK)]
+    for (origin, network) in
+        [(Origin::Migrated, "net"), (Origin::Signed, "net"), (Origin::Signed, CLUSTER_NETWORK)]
     {
-        let mut net = Net::founded_at(version, 2, |config| config.max_tombstones = 1);
+        let mut net = Net::of(origin, 2, |config| config.max_tombstones = 1);
         net.attach_all();
         for n in 0..30 {
             write_shared(&mut net, 0, network, &format!("row-{n}"), Operation::Create);
@@ -71,14 +69,14 @@ fn a_restarted_node_is_in_sync_only_without_the_rows_whose_tombstones_it_has_mis
         assert_eq!(net.node(0).network(&name(network)).unwrap().tombstones, 1);
         net.start(1);
         write_until_synced(&mut net, network, &[1]);
-        assert_eq!(keys(&net, 1, network), keys(&net, 0, network), "{network}, version {version}");
+        assert_eq!(keys(&net, 1, network), keys(&net, 0, network), "{network}, {origin:?}");
         assert_eq!(keys(&net, 1, network).len(), 30);
     }
 }
 
 #[test]
 fn a_row_that_only_the_restarted_node_holds_survives_the_catch_up() {
-    let mut net = Net::signed(2, |_| {});
+    let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
     net.cut.insert((1, 0));
@@ -91,7 +89,7 @@ fn a_row_that_only_the_restarted_node_holds_survives_the_catch_up() {
 
 #[test]
 fn nodes_that_all_restart_get_in_sync_while_one_of_them_writes() {
-    let mut net = Net::signed(3, |_| {});
+    let mut net = Net::new(3);
     net.attach_all();
     net.run(Duration::from_secs(3));
     for host in 0..3 {
@@ -117,7 +115,7 @@ fn slow_down(net: &mut Net, delay: Duration) {
 
 /// Returns two nodes that are `delay` apart. Node 0 has written a large table, and node 1 is off.
 fn large_table(lifetime: Lifetime, delay: Duration) -> Net {
-    let mut net = Net::signed(2, |_| {});
+    let mut net = Net::new(2);
     net.attach_all();
     net.write(1, Lifetime::Owner, "own", Operation::Create, b"").unwrap();
     for number in 0..LARGE_ROWS {
@@ -172,7 +170,7 @@ fn a_repeated_request_for_a_chunk_does_not_repeat_the_rest_of_the_copy() {
 /// Between distant nodes, a pull of missing writes is almost always running when a comparison ends.
 #[test]
 fn an_unbroken_series_of_pulls_does_not_hold_up_the_copy() {
-    let mut net = Net::signed(2, |_| {});
+    let mut net = Net::new(2);
     net.attach_all();
     write_shared(&mut net, 0, "net", "stored", Operation::Create);
     slow_down(&mut net, Duration::from_millis(150));

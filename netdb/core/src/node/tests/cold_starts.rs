@@ -16,7 +16,7 @@ fn write_to_both_networks(net: &mut Net, host: usize, key: &str, operation: Oper
 
 /// Returns a cluster in which only the last node is running. The other nodes have missed the replacement of a row.
 fn stale_cluster(count: usize, seed: u64) -> Net {
-    let mut net = Net::signed(count, |_| {});
+    let mut net = Net::new(count);
     net.attach_all();
     write_to_both_networks(&mut net, 0, "old", Operation::Create);
     net.run(SECOND * 3);

@@ -2,7 +2,7 @@
 
 use netdb_gossip_core::{
     gossip::{MemberState as Seen, Setup as GossipSetup},
-    packet::FIRST_VERSION,
+    packet::LAST_VERSION,
 };
 
 use super::{net::entropy, *};
@@ -44,7 +44,7 @@ fn founder() -> (Env, Membership, Store) {
         cluster,
         cluster_name: Arc::new(name(CLUSTER_NETWORK)),
         phase: Phase::Running,
-        version: FIRST_VERSION,
+        version: LAST_VERSION,
         gossip: Gossip::new(setup, START),
         trial_address: None,
         rng: entropy(1),
@@ -54,7 +54,7 @@ fn founder() -> (Env, Membership, Store) {
         stats: NodeStats::default(),
     };
     let mut members = Membership::new(id, loaded.generation, loaded.evictions.clone(), &[]);
-    let mut store = Store::new(&env, &loaded);
+    let mut store = Store::new(&env, &loaded, store::SignedSince::Founding);
     store.restore(&mut env, &members, START, loaded);
     members.load_admissions(&env, &store);
     members.observe_self(&env, &mut store, START);
@@ -95,10 +95,10 @@ fn an_address_conflict_is_reported_only_if_both_nodes_stay_alive() {
 fn a_protocol_upgrade_is_proposed_only_after_all_nodes_have_supported_it_for_a_while() {
     let (mut env, members, mut store) = founder();
     let cx = &mut Context { env: &mut env, members: &members, store: &mut store };
-    let mut versions = Versions::new(FIRST_VERSION + 1);
+    let mut versions = Versions::new(NEXT_VERSION);
     assert_eq!(versions.version_to_write(cx, START), None);
     assert_eq!(versions.version_to_write(cx, after(UPGRADE_SETTLE / 2)), None);
-    assert_eq!(versions.version_to_write(cx, after(UPGRADE_SETTLE)), Some(FIRST_VERSION + 1));
+    assert_eq!(versions.version_to_write(cx, after(UPGRADE_SETTLE)), Some(NEXT_VERSION));
 }
 
 #[test]

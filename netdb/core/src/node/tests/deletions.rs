@@ -11,7 +11,7 @@ const LONG: Duration = Duration::from_secs(180);
 
 /// A cluster in which all nodes have the row `k`, and are known to be up to date.
 fn cluster(count: usize, settings: impl FnOnce(&mut Config)) -> Net {
-    let mut net = Net::signed(count, |config| {
+    let mut net = Net::with(count, |config| {
         config.tombstone_life = LIFE;
         settings(config);
     });

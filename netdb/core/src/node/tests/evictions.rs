@@ -18,15 +18,13 @@ pub(super) fn authority() -> Authority {
     Authority::from_bytes(&[1; 32])
 }
 
-/// Builds a cluster of `count` nodes that use the latest protocol version. Each node is attached to the test network
-/// and owns one row.
+/// Builds a cluster of `count` nodes. Each node is attached to the test network and owns one row.
 pub(super) fn members(count: usize) -> Net {
     let mut net = Net::with(count, |config| config.key_retire_after = SECOND);
-    net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
     net.attach_all();
     for index in 0..count {
-        net.call(index, |node, now| node.obey(now, authority().id())).unwrap();
+        net.call(index, |node, now| node.obey(now, authority().id()));
         net.write(index, Lifetime::Owner, &index.to_string(), Operation::Create, b"1").unwrap();
     }
     net.until(SECOND * 5, |net| (0..count).all(|index| net.values(index).len() == count));
@@ -94,8 +92,6 @@ fn an_evicted_node_is_excluded_immediately_and_permanently() {
 #[test]
 fn invalid_or_unsafe_evictions_are_refused() {
     let mut net = Net::new(4);
-    assert_eq!(evict(&mut net, 0, &[1]), Err(EvictError::Version(1)));
-    net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
     assert_eq!(evict(&mut net, 0, &[]), Err(EvictError::Nobody));
     assert_eq!(evict(&mut net, 0, &[1, 0]), Err(EvictError::Oneself));
@@ -105,7 +101,7 @@ fn invalid_or_unsafe_evictions_are_refused() {
     let missing = net.call(0, |node, now| node.evict(now, &authority(), &[stranger].into(), false));
     assert_eq!(missing, Err(EvictError::NoMember(stranger)));
     let other = Authority::from_bytes(&[2; 32]);
-    assert_eq!(net.call(0, |node, now| node.obey(now, authority().id())), Ok(authority().id()));
+    assert_eq!(net.call(0, |node, now| node.obey(now, authority().id())), authority().id());
     let refused = net.call(0, |node, now| node.evict(now, &other, &[node.env.id].into(), false));
     assert_eq!(refused, Err(EvictError::OtherAuthority(authority().id())), "the first counts");
 }
@@ -266,7 +262,6 @@ fn a_new_node_proves_its_admission_to_members_that_its_admitting_node_cannot_rea
 #[test]
 fn a_member_cannot_make_peers_trust_its_own_key_as_the_eviction_authority() {
     let mut net = Net::new(4);
-    net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
     let (own, victim) = (Authority::from_bytes(&[2; 32]), net.id(1));
     net.call(3, |node, now| node.evict(now, &own, &[victim].into(), false)).unwrap();
@@ -277,10 +272,7 @@ fn a_member_cannot_make_peers_trust_its_own_key_as_the_eviction_authority() {
     }
     // The administrator configures the genuine authority on each honest host.
     for index in 0..3 {
-        assert_eq!(
-            net.call(index, |node, now| node.obey(now, authority().id())),
-            Ok(authority().id())
-        );
+        assert_eq!(net.call(index, |node, now| node.obey(now, authority().id())), authority().id());
     }
     net.until(MINUTE * 3, |net| net.node(0).not_obeying() == [net.id(3)]);
     evict(&mut net, 0, &[3]).unwrap();
@@ -329,9 +321,8 @@ fn nodes_evicted_on_either_side_of_a_partition_hold_no_valid_secret_after_it_hea
 #[test]
 fn a_node_that_does_not_trust_the_eviction_authority_leaks_no_key_to_an_evicted_node() {
     let mut net = Net::with(4, |config| config.key_retire_after = SECOND);
-    net.call(0, Node::finish_upgrade).unwrap();
     net.run(SECOND);
-    net.call(1, |node, now| node.obey(now, authority().id())).unwrap();
+    net.call(1, |node, now| node.obey(now, authority().id()));
     evict(&mut net, 0, &[3]).unwrap();
     net.run(MINUTE * 2);
     let shares = |net: &Net, with: usize| {
@@ -346,10 +337,10 @@ fn a_node_that_does_not_trust_the_eviction_authority_leaks_no_key_to_an_evicted_
     // correct key, even if it was given a wrong key first.
     let slip = Authority::from_bytes(&[2; 32]).id();
     for id in [slip, authority().id()] {
-        assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), Ok(id));
+        assert_eq!(net.call(2, |node, now| node.obey_instead(now, id)), id);
     }
     net.until(MINUTE * 3, |net| sees(net, 0, 2) && shares(net, 2) && !shares(net, 3));
-    assert_eq!(net.call(2, |node, now| node.obey_instead(now, slip)), Ok(authority().id()));
+    assert_eq!(net.call(2, |node, now| node.obey_instead(now, slip)), authority().id());
 }
 
 /// Peers can't decrypt the packets of a node that missed an eviction until that node has the new cluster key. The node

@@ -13,8 +13,8 @@ use crate::{
     wire::Batch,
 };
 
-/// Delivers to node `to` a forged announcement that claims to come from node `about`. The announcement carries
-/// `generation` and is encrypted with `keyring`.
+/// Delivers to node `to` an announcement that is forged with the stolen keys of node `about`. The announcement carries
+/// `generation`, and its key is derived from `keyring`.
 fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyring: Keyring) {
     let (now, from) = (net.now(), net.hosts[about].addr);
     let setup = GossipSetup {
@@ -26,6 +26,8 @@ fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyr
         entropy: Box::new(entropy(5)),
     };
     let mut other = Gossip::new(setup, now);
+    other.set_identity(net.hosts[about].identity.clone());
+    other.meet(now, &net.hosts[to].identity.public());
     other.contact(now, &[(*net.node(to).gossip().me(), Seen::Alive)]);
     while let Some(output) = other.poll_output(now) {
         if let gossip::Output::Packet { mut bytes, .. } = output {
@@ -164,13 +166,13 @@ fn a_stalled_stream_does_not_use_up_the_limit_of_key_exchanges() {
 fn only_admitted_nodes_receive_a_rotated_key() {
     let mut net = Net::with(4, |config| config.key_retire_after = Duration::from_secs(1));
     let out = net.id(3);
-    net.call(0, |node, now| node.write_record(now, records::ADMITTED, &out.0, None));
+    net.call(3, Node::end_own_admission);
     net.run(Duration::from_secs(1));
     assert!((0..3).all(|i| net.hosts[i].disconnected.contains(&out)));
-    net.call(0, Node::rotate).unwrap();
+    // The end of an admission starts a rotation.
     let epochs =
         |net: &Net, i| net.node(i).gossip().keyring().iter().map(Key::epoch).collect::<Vec<_>>();
-    net.until(Duration::from_secs(20), |net| (0..3).all(|i| epochs(net, i) == [2]));
+    net.until(Duration::from_secs(60), |net| (0..3).all(|i| epochs(net, i) == [2]));
     // The removed node keeps running and requests the key from all members, but must not receive it.
     net.run(Duration::from_secs(60));
     assert_eq!(epochs(&net, 3), [1]);

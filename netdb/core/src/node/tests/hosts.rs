@@ -1,7 +1,5 @@
 //! Hosts that change: new addresses, copied disks, reinstalled machines.
 
-use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
-
 use super::{net::*, *};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -189,11 +187,9 @@ fn a_reinstalled_host_looks_up_its_former_node_id_by_name() {
     );
     let up = ask(&mut net, "n1").unwrap_err().to_string();
     assert!(up.starts_with("no host named n1 is down;"), "{up}");
-    // Older releases admit the joining node before they look up the host that it replaces. The joining node has the
-    // same name as that host, but the lookup must still return the old host.
+    // An interrupted join has admitted the joining node under the same name. The lookup must still return the old host.
     let request = Node::join_request(&name("n2"), at(77), now.wall);
-    let welcome = net.call(0, |node, now| node.admit(now, &public, &request)).unwrap();
-    assert_eq!(Node::adopt(&welcome, now.wall).unwrap().predecessor("n2"), Ok(old));
+    net.call(0, |node, now| node.admit(now, &public, &request)).unwrap();
     assert_eq!(ask(&mut net, "n2"), Ok(old));
 }
 
@@ -201,9 +197,9 @@ fn a_reinstalled_host_looks_up_its_former_node_id_by_name() {
 /// the higher generation, so test both orders.
 #[test]
 fn a_node_restored_twice_from_one_backup_loses_no_writes_even_if_its_clock_is_behind() {
-    let cases = [FIRST_VERSION, LAST_VERSION].map(|version| [(version, [1, 2]), (version, [2, 1])]);
-    for (version, seeds) in cases.concat() {
-        let mut net = Net::founded_at(version, 3, |_| {});
+    let cases = ORIGINS.map(|origin| [(origin, [1, 2]), (origin, [2, 1])]);
+    for (origin, seeds) in cases.concat() {
+        let mut net = Net::of(origin, 3, |_| {});
         net.attach_all();
         net.run(2 * SECOND);
         let backup = net.hosts[1].disk.clone();
@@ -222,7 +218,7 @@ fn a_node_restored_twice_from_one_backup_loses_no_writes_even_if_its_clock_is_be
             net.run(40 * SECOND);
         }
         let rows = [0, 1, 2].map(|index| net.values(index).len());
-        assert_eq!(rows, [8; 3], "version {version}, seeds {seeds:?}");
+        assert_eq!(rows, [8; 3], "{origin:?}, seeds {seeds:?}");
         assert!(net.agree());
     }
 }

@@ -10,10 +10,9 @@ use alloc::{
 };
 use core::{ops::Bound, time::Duration};
 
-use netdb_gossip_core::packet::{FIRST_VERSION, LAST_VERSION};
 use proptest::prelude::*;
 
-use super::net::{Net, lives, name};
+use super::net::{Net, ORIGINS, lives, name};
 use crate::{
     entry::{Dot, Lifetime, RowKey},
     node::{Node, NodeEvent, Operation},
@@ -201,14 +200,15 @@ proptest! {
     #[test]
     fn nodes_converge_without_losing_or_resurrecting_rows(
         steps in prop::collection::vec(step(), 1..40),
-        version in prop::sample::select(&[FIRST_VERSION, LAST_VERSION][..]),
+        origin in prop::sample::select(&ORIGINS[..]),
         upgrade in any::<prop::sample::Index>(),
         // Only the limit purges the tombstone of a `Cluster` row while a node is away.
         max_tombstones in prop::sample::select(&[1, usize::MAX][..]),
     ) {
-        let mut net = Net::founded_at(version, NODES, |config| {
+        let mut net = Net::of(origin, NODES, |config| {
             (config.tombstone_life, config.max_tombstones) = (LIFE, max_tombstones);
         });
+        net.install_next_release();
         let upgrade = upgrade.index(steps.len() * 2);
         net.attach_all();
         let mut history = History::default();

@@ -7,12 +7,11 @@ fn rows_preloaded_into_a_node_are_stored_but_not_pushed_to_its_peers() {
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
-    let stranger = Member {
-        id: NodeId([9; 16]),
-        generation: Generation(5),
-        revision: 0,
-        addr: ([10, 0, 0, 99], 1).into(),
-    };
+    let (keys, addr) =
+        (Identity::generate(&mut net::entropy(9)).public(), ([10, 0, 0, 99], 1).into());
+    let request = Node::join_request(&name("stranger"), addr, net.now().wall);
+    net.call(0, |node, now| node.admit(now, &keys, &request)).unwrap();
+    let stranger = Member { id: keys.node_id(), generation: Generation(5), revision: 0, addr };
     let (network, lifetime) = (name("net"), Lifetime::Owner);
     let writer = |member: &Member| Writer {
         node: member.id,

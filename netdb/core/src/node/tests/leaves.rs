@@ -19,25 +19,27 @@ fn leave(net: &mut Net, index: usize) {
     net.hosts[index].node = None;
 }
 
-/// Sends node 0 a forged admission record for a made-up node, attributed to `writer`. Returns whether node 0 stored the
-/// record.
-fn introduce(net: &mut Net, key: &Key, seed: u64, writer: NodeId) -> bool {
+/// Sends node 0 a forged admission record for a made-up node, attributed to host `member`. The record is signed,
+/// unless it is attributed to node 0 itself. Returns whether node 0 stored the record.
+fn introduce(net: &mut Net, key: &Key, seed: u64, member: usize) -> bool {
     let identity = Identity::generate(&mut net::entropy(seed)).public();
     let (id, wall) = (identity.node_id(), net.now().wall);
     let record =
         records::encode(&AdmittedRecord { identity, name: name("friend"), admitted: true });
     let writer = Writer {
-        node: writer,
+        node: net.id(member),
         lifetime: Lifetime::Cluster,
         generation: Generation(seed),
         attachment: 1,
     };
     let row = RowKey::shared(records::ADMITTED, &id.0);
     let mut batch = BatchBuilder::new(1000);
-    batch.add(
-        &Entry::new(row.clone(), Dot { writer, sequence: 1 }, wall.0, Some(record.into())),
-        Duration::ZERO,
-    );
+    let entry =
+        Arc::new(Entry::new(row.clone(), Dot { writer, sequence: 1 }, wall.0, Some(record.into())));
+    if member != 0 {
+        net.node(member).sign_for(&name(CLUSTER_NETWORK), &entry);
+    }
+    batch.add(&entry, Duration::ZERO);
     let mut draft = Draft::new(1400, id, Generation(1), 0).of_version(LAST_VERSION);
     assert!(draft.push(9, &[&[0], codec::encode(&batch.finish()).as_slice()].concat()));
     let tag = ClusterTag::of(net.node(0).env.cluster);
@@ -53,7 +55,7 @@ fn primary(net: &Net, index: usize) -> Key {
 #[test]
 fn the_key_and_token_of_a_node_that_left_cannot_admit_new_nodes() {
     let mut net = members(4);
-    let (key, token, member) = (primary(&net, 3), net.node(3).token().unwrap(), net.id(1));
+    let (key, token, member) = (primary(&net, 3), net.node(3).token().unwrap(), 1);
     assert!(introduce(&mut net, &key, 50, member), "a member's key vouches");
     leave(&mut net, 3);
     assert!(net.node(0).is_token_exposed());
@@ -102,7 +104,7 @@ fn a_leave_rotates_key_and_token_even_if_all_nodes_stop_right_after_it() {
 #[test]
 fn forged_admission_records_presented_by_unknown_nodes_are_not_stored() {
     let mut net = members(4);
-    let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3].map(|index| net.id(index)));
+    let (old, [own, member, out]) = (primary(&net, 3), [0, 1, 3]);
     evict(&mut net, 0, &[3]).unwrap();
     assert!(!introduce(&mut net, &old, 51, own));
     assert!(!introduce(&mut net, &old, 52, member) && !introduce(&mut net, &old, 53, out));
@@ -125,10 +127,13 @@ fn a_node_that_left_can_be_evicted() {
 #[test]
 fn a_restarted_node_still_rejects_packets_of_an_outdated_protocol_version() {
     let mut net = members(3);
+    net.install_next_release();
+    assert_eq!(net.call(0, Node::finish_upgrade), Ok(NEXT_VERSION));
     let victim = net.id(2);
     net.hosts[2].node = None;
     net.start(0);
-    let mut draft = Draft::new(1400, victim, Generation(net.now().wall.unix_secs()), 1 << 40);
+    let mut draft = Draft::new(1400, victim, Generation(net.now().wall.unix_secs()), 1 << 40)
+        .of_version(LAST_VERSION);
     assert!(draft.push(5, b"lie"));
     let (tag, to, from) = (ClusterTag::of(net.node(0).env.cluster), net.id(0), net.hosts[1].addr);
     let mut packet = draft.seal(&primary(&net, 1), tag, Some(to), &mut net::entropy(1));
@@ -178,18 +183,4 @@ fn a_node_that_missed_a_leave_does_not_count_the_leaver_as_failed() {
     net.cut.clear();
     let failed = (net.id(2), MemberState::Failed);
     net.until(SECOND * 90, |net| net.agree() && net.node(0).states().all(|state| state != failed));
-}
-
-#[test]
-fn hosts_with_older_releases_do_not_delay_replacing_the_join_token_after_a_node_leaves() {
-    let mut net = Net::new(8);
-    for index in 1..7 {
-        net.hosts[index].speaks = 1;
-        net.start(index);
-    }
-    net.run(SECOND * 30);
-    // Nodes 1 to 6 run an older release, which never replaces the token after a leave. Block their packets to node 0.
-    net.cut = (1..7).map(|index| (index, 0)).collect();
-    leave(&mut net, 7);
-    net.until(SECOND, |net| !net.node(0).is_token_exposed());
 }

@@ -12,7 +12,7 @@ use core::{net::SocketAddr, ops::Range, time::Duration};
 
 use netdb_gossip_core::{
     identity::{ClusterId, Identity, Name, NodeId},
-    packet::{FIRST_VERSION, LAST_VERSION},
+    packet::LAST_VERSION,
     time::{Now, Time, Wall},
 };
 
@@ -24,6 +24,7 @@ use crate::{
     config::Config,
     entry::{Dot, Entry, Lifetime},
     node::*,
+    records,
     view::Filter,
     wire::Unpacked,
 };
@@ -34,6 +35,20 @@ const EPOCH: u64 = 1_700_000_000_000_000;
 /// Packets to this address reach all hosts.
 pub(super) const EVERYBODY: SocketAddr =
     SocketAddr::new(core::net::IpAddr::V4(core::net::Ipv4Addr::new(10, 0, 0, 255)), 7946);
+
+/// A protocol version that exists only in tests. Its formats are those of the last real version.
+pub(super) const NEXT_VERSION: u8 = LAST_VERSION + 1;
+
+/// How a cluster began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The cluster has always signed its rows.
+    Signed,
+    /// The founder started from a disk with unsigned rows.
+    Migrated,
+}
+
+pub(super) const ORIGINS: [Origin; 2] = [Origin::Signed, Origin::Migrated];
 
 #[derive(Clone)]
 enum Arrival {
@@ -70,6 +85,16 @@ impl Host {
         let (disconnected, speaks) = (BTreeSet::new(), LAST_VERSION);
         Self { identity, addr, name, disk, node: None, events, told, disconnected, skew: 0, speaks }
     }
+
+    /// Stops the node, and turns its disk into one that protocol version 1 would have written: it has no signatures, no
+    /// signing record and no version row. The cluster's origin must be [`Origin::Signed`], whose writers are unmarked.
+    pub(super) fn write_old_disk(&mut self) {
+        self.node = None;
+        let table = records::PROTOCOL.as_bytes();
+        self.disk.retain(|key, _| {
+            !matches!(key[0], b's' | b'n' | b'z') && !key.windows(table.len()).any(|it| it == table)
+        });
+    }
 }
 
 pub(super) struct Net {
@@ -96,8 +121,7 @@ pub(super) struct Net {
     pub(super) config: Config,
     /// The random seed for the nodes that are started next.
     pub(super) seed: u64,
-    /// The protocol version with which the cluster was founded.
-    version: u8,
+    origin: Origin,
 }
 
 pub(super) fn entropy(seed: u64) -> ChaCha8Rng {
@@ -122,21 +146,13 @@ impl Net {
 
     /// Like `new`, with changed settings.
     pub(super) fn with(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
-        Self::founded_at(FIRST_VERSION, count, settings)
+        Self::of(Origin::Signed, count, settings)
     }
 
-    /// Like `with`, but the cluster has signed its rows since it was founded.
-    pub(super) fn signed(count: usize, settings: impl FnOnce(&mut Config)) -> Self {
-        Self::founded_at(LAST_VERSION, count, settings)
-    }
-
-    pub(super) fn founded_at(
-        version: u8,
-        count: usize,
-        settings: impl FnOnce(&mut Config),
-    ) -> Self {
+    /// Like `with`, for a cluster of either origin.
+    pub(super) fn of(origin: Origin, count: usize, settings: impl FnOnce(&mut Config)) -> Self {
         let mut net = Self {
-            version,
+            origin,
             now: Time(1_000_000),
             hosts: Vec::new(),
             wire: BTreeMap::new(),
@@ -186,14 +202,7 @@ impl Net {
         let now = self.now();
         let ops = if index == 0 {
             let cluster = ClusterId([7; 16]);
-            Node::found_at(
-                self.version,
-                cluster,
-                &mut entropy(1),
-                &identity.public(),
-                &name,
-                now.wall,
-            )
+            Node::found(cluster, &mut entropy(1), &identity.public(), &name, now.wall)
         } else {
             let request = Node::join_request(&name, addr, now.wall);
             let there = self.clocks(member);
@@ -204,12 +213,21 @@ impl Net {
         };
         let disk = ops.into_iter().map(|op| (op.key, op.value.unwrap())).collect();
         self.hosts.push(Host::new(identity, addr, name, disk));
+        if index == 0 && self.origin == Origin::Migrated {
+            self.hosts[0].write_old_disk();
+        }
         self.start(index);
     }
 
     pub(super) fn start(&mut self, index: usize) {
+        self.hosts[index].node = Some(self.boot(index));
+        self.drain(index);
+    }
+
+    /// Creates a host's node from its disk, without carrying out its first commit.
+    pub(super) fn boot(&self, index: usize) -> Node {
         let now = self.clocks(index);
-        let host = &mut self.hosts[index];
+        let host = &self.hosts[index];
         let setup = Setup {
             config: self.config.clone(),
             identity: host.identity.clone(),
@@ -221,8 +239,20 @@ impl Net {
         };
         let mut node = Node::start(setup, now).unwrap();
         node.versions = Versions::new(host.speaks);
-        host.node = Some(node);
-        self.drain(index);
+        node.env.gossip.set_last_version(host.speaks);
+        node
+    }
+
+    /// Restarts every host with a release that supports [`NEXT_VERSION`], and waits until they know that of each other.
+    pub(super) fn install_next_release(&mut self) {
+        for index in 0..self.hosts.len() {
+            self.hosts[index].speaks = NEXT_VERSION;
+            self.start(index);
+            self.run(Duration::from_secs(2));
+        }
+        self.until(Duration::from_secs(30), |net| {
+            (0..net.hosts.len()).all(|index| net.node(index).versions(net.now()).behind.is_empty())
+        });
     }
 
     pub(super) fn node(&self, index: usize) -> &Node {
@@ -319,8 +349,6 @@ impl Net {
             let (target, arrival) = entry.remove();
             if self.hosts[target].node.is_some() {
                 self.call(target, |node, now| match arrival {
-                    // An old release drops packets of versions that it does not know.
-                    Arrival::Packet { bytes, .. } if bytes[0] > node.versions.supported() => {}
                     Arrival::Packet { from, mut bytes } => {
                         node.handle_packet(now, from, &mut bytes);
                     }

@@ -6,7 +6,7 @@ const KEYS: [&str; 2] = ["kept", "dropped"];
 
 /// Returns two nodes, of which node 1 owns two rows, and a watch on node 0 that has reported them.
 fn pair(include_failed: bool) -> (Net, WatchId) {
-    let mut net = Net::signed(2, |_| {});
+    let mut net = Net::new(2);
     net.attach_all();
     for key in KEYS {
         net.write(1, Lifetime::Owner, key, Operation::Create, b"v").unwrap();

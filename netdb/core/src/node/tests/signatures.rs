@@ -2,7 +2,7 @@
 
 use alloc::{format, vec};
 
-use netdb_gossip_core::{codec, packet::SIGNED_SINCE};
+use netdb_gossip_core::{codec, packet::OLDEST_VERSION};
 
 use super::*;
 use crate::{
@@ -18,9 +18,8 @@ const LIAR: usize = 2;
 /// Builds two clusters of three attached nodes: one that has always signed its rows, and one that was upgraded to
 /// signatures. In both, node `OWNER` has a row `k`.
 fn clusters(settings: impl Fn(&mut Config)) -> [Net; 2] {
-    let mut upgraded = Net::with(3, &settings);
-    upgraded.call(0, Node::finish_upgrade).unwrap();
-    [Net::signed(3, &settings), upgraded].map(|mut net| {
+    ORIGINS.map(|origin| {
+        let mut net = Net::of(origin, 3, &settings);
         net.attach_all();
         put(&mut net, OWNER, "k", "true");
         net.run(SECOND * 3);
@@ -83,7 +82,7 @@ fn a_member_cannot_forge_the_leave_of_another_member() {
                 push(&mut net, (LIAR, to), CLUSTER_NETWORK, batch(&entry));
             }
             assert_eq!(net.node(0).members.presences().state(id), MemberState::Alive);
-            // Only a wrong signature is reported as a forgery, because a downgraded host also sends unsigned rows.
+            // Only a wrong signature is reported as a forgery, because an honest host may forward unsigned rows.
             assert_eq!(forgers(&net, 0).len(), usize::from(is_signed));
         }
         net.run(SECOND * 10);
@@ -294,61 +293,26 @@ fn cluster_rows_stay_verifiable_after_restarts_and_after_their_writer_leaves() {
 }
 
 #[test]
-fn upgrading_to_signed_rows_emits_no_watch_events_and_keeps_rows_of_offline_owners() {
-    let mut net = Net::new(4);
-    net.attach_all();
-    for index in 0..4 {
-        put(&mut net, index, "k", "true");
-        net.write(index, Lifetime::Cluster, &index.to_string(), Operation::Create, b"1").unwrap();
+fn an_unsigned_owner_row_is_refused_even_while_its_owner_is_down() {
+    for mut net in clusters(|_| {}) {
+        net.hosts[OWNER].node = None;
+        net.run(MINUTE);
+        let real = net.owned(0, OWNER).remove(0);
+        let dot = Dot { sequence: 9, ..real.dot };
+        let forged = Entry::new(real.row.clone(), dot, real.at + 1, Some(b"forged"[..].into()));
+        push(&mut net, (LIAR, 0), "net", batch(&forged));
+        assert_eq!(net.owned(0, OWNER), [real]);
     }
-    net.run(SECOND * 3);
-    net.cut.extend((0..3).flat_map(|index| [(index, 3), (3, index)]));
-    net.run(MINUTE);
-    let filter = Filter { network: Some(name("net")), include_failed: true, ..Filter::default() };
-    let watch = net.call(0, |node, now| node.watch(now, filter.clone()));
-    net.poll(0, watch);
-    assert_eq!(net.call(0, Node::finish_upgrade), Ok(SIGNED_SINCE));
-    net.run(SECOND * 5);
-    assert!(net.poll(0, watch).is_empty());
-    assert!((0..4).all(|owner| net.owned(0, owner)[0].is_signed() == (owner < 3)));
-    // A joining node also receives the unsigned rows of the owner that is down. It therefore accepts forged rows for
-    // that owner until the owner returns.
-    net.add(4);
-    net.cut.extend([(4, 3), (3, 4)]);
-    net.run(SECOND * 30);
-    net.call(4, |node, now| node.attach(now, &name("net"))).unwrap();
-    net.until(SECOND * 30, |net| net.node(4).rows(&filter).len() == 8);
-    let real = net.owned(4, 3).remove(0);
-    let forged = Entry::new(
-        real.row.clone(),
-        Dot { sequence: 9, ..real.dot },
-        1,
-        Some(b"forged"[..].into()),
-    );
-    push(&mut net, (LIAR, 4), "net", batch(&forged));
-    assert_eq!(net.owned(4, 3)[0].value(), b"forged");
-    let watch = net.call(4, |node, now| node.watch(now, Filter::default()));
-    net.cut.clear();
-    net.until(MINUTE * 2, |net| net.values(4).len() == 8 && net.agree());
-    assert!(
-        net.poll(4, watch)
-            .iter()
-            .filter_map(|event| event.kind.entry())
-            .all(|e| e.value() != b"forged")
-    );
-    assert!(
-        (0..5).all(|index| net.owned(index, 3)[0].is_signed() && forgers(&net, index).is_empty())
-    );
 }
 
 #[test]
 fn lowering_the_protocol_version_does_not_disable_signatures() {
-    let mut net = Net::signed(2, |_| {});
+    let mut net = Net::new(2);
     net.call(1, |node, now| node.write_own_table(now, records::PROTOCOL, records::AGREED, None));
     net.run(DELAY * 2);
     net.start(0);
     net.run(SECOND);
-    assert_eq!(net.node(0).protocol_version(), SIGNED_SINCE);
+    assert_eq!(net.node(0).protocol_version(), OLDEST_VERSION);
     net.until(SECOND * 10, Net::agree);
     assert_eq!(forgers(&net, 1), []);
 }
@@ -358,11 +322,12 @@ fn rows_deleted_before_the_upgrade_to_signed_rows_do_not_block_a_sync() {
     for is_expired in [false, true] {
         let mut net = Net::with(3, |config| config.tombstone_life = MINUTE * 3);
         net.attach_all();
-        put(&mut net, OWNER, "k", "true");
+        net.write(OWNER, Lifetime::Cluster, "k", Operation::Create, b"true").unwrap();
         net.run(SECOND * 3);
-        net.write(OWNER, Lifetime::Owner, "k", Operation::Delete, b"").unwrap();
+        net.write(OWNER, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
         net.run(if is_expired { MINUTE * 4 } else { SECOND });
-        assert_eq!(net.call(0, Node::finish_upgrade), Ok(SIGNED_SINCE));
+        net.hosts.iter_mut().for_each(net::Host::write_old_disk);
+        (0..3).for_each(|index| net.start(index));
         net.run(SECOND * 3);
         net.add(3);
         net.run(SECOND * 10);
@@ -393,7 +358,7 @@ fn in_a_full_network_a_member_regains_no_quota_when_others_overwrite_its_rows() 
 
 #[test]
 fn several_signatures_of_an_unknown_writer_are_verified_with_the_keys_in_their_batch() {
-    let mut net = Net::signed(3, |_| {});
+    let mut net = Net::new(3);
     net.attach_all();
     for key in ["a", "b", "c"] {
         net.write(OWNER, Lifetime::Cluster, key, Operation::Create, b"1").unwrap();
