@@ -14,6 +14,7 @@
 
 mod docker_rollback;
 mod load;
+mod protocols;
 mod rules;
 mod site;
 mod stored;

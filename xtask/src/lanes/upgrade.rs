@@ -23,6 +23,8 @@ pub const LATEST_RELEASE: &str = "e7588381";
 /// The environment variable that passes a directory with netnode and netdbctl to the test. If it is already
 /// set, the lane tests that directory instead of the latest release.
 const NAMED: &str = "NETDB_RELEASED";
+/// The commit of a release without protocol version 6. A long run checks that its hosts are refused and reported.
+const UNSUPPORTED_RELEASE: &str = "ede4904";
 /// The default location of the release archives, next to the repository.
 const RELEASES_DIR: &str = "../shared/releases";
 
@@ -41,6 +43,9 @@ pub(crate) const LANE: Lane = Lane {
         let mut test = nextest::command(shell, TESTS)?;
         if let Err(why) = use_latest_release(shell, &mut test) {
             return Ok(Verdict::Skipped(format!("{why:#}")));
+        }
+        if shell.long() {
+            test.env("NETDB_UNSUPPORTED", released(shell, UNSUPPORTED_RELEASE)?);
         }
         shell.run(test.arg("--success-output=immediate"))?;
         Ok(Verdict::Passed)
