@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use netdb_gossip_core::time::Time;
 use netnode_api::networks::{Network, RemovalIntent};
-use netnode_lifecycle::{cluster::Cluster, kept::check_keep};
+use netnode_lifecycle::{cluster::Cluster, kept::check_keep, stored::Role};
 use netnode_plan::records::NetworkId;
 
 use super::{
@@ -38,7 +38,7 @@ pub(super) struct Removal {
 enum Need {
     Kept,
     Podman,
-    /// This host has a running or stopped container.
+    /// This host has a container, and has run one on the network.
     Container(usize),
     /// This host has run `netdbctl compose` or `place`.
     Project(usize),
@@ -167,6 +167,7 @@ impl Lab<'_> {
             let machine = &self.hosts[host];
             let container = machine.docker.containers.get(&project);
             let known = container.and_then(|it| machine.files.plugin.networks.get(&it.network));
+            let known = known.filter(|it| it.role == Role::Own);
             let is_on = known.and_then(|it| it.cluster_id()).is_some_and(|it| *it == network.id);
             needs.extend(is_on.then_some(Need::Container(host)));
         }

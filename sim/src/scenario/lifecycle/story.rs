@@ -77,7 +77,7 @@ pub fn tell(options: Options) -> Outcome<Story> {
             }
             _ => {
                 let step = loop {
-                    let step = Step::random(&mut lab, host);
+                    let step = random_step(&mut lab, host);
                     if let Some(words) =
                         words(step.action).filter(|_| !depends_on_timing(&mut lab, step))
                     {
@@ -97,6 +97,19 @@ pub fn tell(options: Options) -> Outcome<Story> {
         steps.push(told);
     }
     Ok(Story { steps })
+}
+
+/// A story is short, so it favours some steps that are rare in the scenario.
+fn random_step(lab: &mut Lab<'_>, host: usize) -> Step {
+    let (project, action) = match lab.world.draws.index(16) {
+        0 => (Project::Blog, Action::Keep(true)),
+        1 => (Project::Blog, Action::Attach),
+        2 => (Project::Blog, Action::Edit(Subnet::Fixed(1))),
+        3 => (Project::Shop, Action::Place { has_db: true }),
+        4 | 5 => (Project::Blog, Action::Up),
+        _ => return Step::random(lab, host),
+    };
+    Step { host, project, action }
 }
 
 /// Whether a real host's result would depend on how long before a partition the other host left a gossip scope.
