@@ -243,7 +243,8 @@ fn the_number_of_rows_stays_small_however_often_a_network_is_recreated() {
 fn a_removal_expires_after_90_days() {
     let mut host = Host::with_rule();
     host.write(|it, now| it.remove(&web(), &rule(1), Reach::Earlier, now));
-    assert_eq!(host.0.repairs(89 * DAY_US), Batches::new());
+    host.write(StoredRules::repairs);
+    assert_eq!((host.count(Kind::Removal), host.0.repairs(89 * DAY_US)), (1, Batches::new()));
     host.write(|it, _| it.repairs(91 * DAY_US));
     assert!(host.0.rows.is_empty());
 }
@@ -252,7 +253,7 @@ fn a_removal_expires_after_90_days() {
 fn only_removed_networks_with_rules_are_remembered_beyond_the_limit() {
     let mut host = Host::with_rule();
     host.forget(1);
-    for number in 0..2 * MAX_REMOVED_NAMES as u128 {
+    for number in 1..=2 * MAX_REMOVED_NAMES as u128 {
         host.0.remember(NetworkId(number.to_be_bytes()), web());
     }
     assert!(host.0.removed.len() <= MAX_REMOVED_NAMES);
