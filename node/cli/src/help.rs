@@ -397,7 +397,7 @@ Examples:
   netdbctl wireguard off";
 
 pub(crate) const UPGRADE: &str = "\
-You can upgrade hosts one at a time, because old and new releases work together.
+You can upgrade hosts one at a time, because a release works with the last one.
 When every host has run the new release for ten minutes, the cluster switches to
 the new protocol version. Until then, you can downgrade any host. After the
 switch, hosts that run the old release are excluded and cannot join.
