@@ -161,6 +161,9 @@ impl<'a> Lines<'a> {
                 return Ok(None);
             }
             self.number += u64::from(read > 0);
+            if self.number == 1 {
+                text_input::check_first_line(&record).map_err(|error| error.to_string())?;
+            }
             if self.number == 1 && has_cr_line_endings(&record) {
                 return Err(
                     "lines end in a carriage return (CR) without a line feed; pipe the input \
@@ -307,6 +310,7 @@ mod tests {
         assert_eq!(read(b"a\t\n\xef\xbb\xbf\t").unwrap()[1].1, b"\xef\xbb\xbf");
         let utf16: Vec<u8> = "\u{feff}k\tv\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(read(&utf16), read(b"k\tv\n"));
+        assert!(read(&utf16[2..]).unwrap_err().contains("without a byte order mark"));
         assert!(read(b"k1\tv1\rk2\tv2\r").unwrap_err().contains("carriage return"));
         assert_eq!(read(b"k\tv\r"), Ok(vec![(1, b"k".to_vec(), b"v".to_vec())]));
     }
