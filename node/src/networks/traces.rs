@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{Dot, Filter, Lifetime, MemberState, NodeId, Stopped};
+use netdb::{Dot, Filter, Lifetime, MemberState, NodeId, Stopped, Table};
 use netnode_api::networks::RemovalIntent;
 use netnode_lifecycle::{ids::HostId, removal::Traces};
 use netnode_plan::{
@@ -28,13 +28,15 @@ impl Networks {
         let spaces = listed.record.spaces(id).map(|(space, _)| space);
         let rings = self.ipam.map_rings(spaces.collect(), Ring::usage).await?;
         let range_owners = rings.into_iter().flatten().flat_map(|it| it.holders.into_keys());
+        let host_only = cluster_table(&self.db, network_lists::HOST_ONLY).await?;
+        let outside_docker = cluster_table(&self.db, network_lists::OUTSIDE_DOCKER).await?;
         let owners = |rows: BTreeMap<_, _>| rows.into_keys().map(host_id).collect();
         Ok(Traces {
             range_owners: range_owners.map(host_id).collect(),
             remembered: owners(self.row_owners(NODES, "").await?),
             attached: owners(self.row_owners(ATTACHMENTS, &id.to_string()).await?),
-            host_only: self.hosts_listing(network_lists::HOST_ONLY, id).await?,
-            outside_docker: self.hosts_listing(network_lists::OUTSIDE_DOCKER, id).await?,
+            host_only: self.hosts_listing(&host_only, id).await?,
+            outside_docker: self.hosts_listing(&outside_docker, id).await?,
         })
     }
 
@@ -75,10 +77,10 @@ impl Networks {
 
     async fn hosts_listing(
         &self,
-        table: &'static str,
+        table: &Table,
         id: NetworkId,
     ) -> Result<BTreeSet<HostId>, Stopped> {
-        let lists = network_lists::read(&self.db, &cluster_table(&self.db, table).await?).await?;
+        let lists = network_lists::read(&self.db, table).await?;
         Ok(lists.into_iter().filter(|it| it.1.contains(&id)).map(|it| host_id(it.0)).collect())
     }
 }
