@@ -18,8 +18,9 @@ pub(super) fn add_to(surface: &mut Surface, document: &Value) {
         }
     }
     for (name, schema) in entries(document.pointer("/components/schemas")) {
-        let place = Place { parent: "", name, is_response: in_responses.contains(name.as_str()) };
-        add_schema(surface, place, "", schema);
+        let position =
+            SchemaPosition { parent: "", name, is_response: in_responses.contains(name.as_str()) };
+        add_schema(surface, position, "", schema);
         if in_requests.contains(name.as_str()) {
             surface.require(name, required(schema).map(|field| format!("{name}.{field}")));
         }
@@ -28,7 +29,7 @@ pub(super) fn add_to(surface: &mut Surface, document: &Value) {
 
 /// The item that a schema describes.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct SchemaPosition<'a> {
     parent: &'a str,
     name: &'a str,
     is_response: bool,
@@ -39,8 +40,8 @@ fn add_route(surface: &mut Surface, route: &str, operation: &Value) {
     surface.require(route, None);
     for parameter in elements(operation.get("parameters")) {
         let name = format!("{route}?{}", text(parameter.get("name")));
-        let place = Place { parent: route, name: &name, is_response: false };
-        add_schema(surface, place, "", parameter.get("schema").unwrap_or(&Value::Null));
+        let position = SchemaPosition { parent: route, name: &name, is_response: false };
+        add_schema(surface, position, "", parameter.get("schema").unwrap_or(&Value::Null));
         surface.require(route, (parameter.get("required") == Some(&true.into())).then_some(name));
     }
     let responses = entries(operation.get("responses")).map(|(status, it)| (status.as_str(), it));
@@ -48,35 +49,36 @@ fn add_route(surface: &mut Surface, route: &str, operation: &Value) {
         for (media_type, content) in entries(body.get("content")) {
             let role = format!("{role} {media_type} ");
             surface.add("", route, [role.clone()]);
-            let place = Place { parent: "", name: route, is_response: false };
-            add_schema(surface, place, &role, content.get("schema").unwrap_or(&Value::Null));
+            let position = SchemaPosition { parent: "", name: route, is_response: false };
+            add_schema(surface, position, &role, content.get("schema").unwrap_or(&Value::Null));
         }
     }
 }
 
 /// Adds the type, fields and values of a schema. `role` says which part of the item the schema describes.
-fn add_schema(surface: &mut Surface, place: Place<'_>, role: &str, schema: &Value) {
-    let Place { parent, name, is_response } = place;
+fn add_schema(surface: &mut Surface, position: SchemaPosition<'_>, role: &str, schema: &Value) {
+    let SchemaPosition { parent, name, is_response } = position;
     let types = ["type", "$ref"].into_iter().filter_map(|key| schema.get(key));
     surface.add(parent, name, types.map(|it| format!("{role}{it}")));
     for value in schema.get("const").into_iter().chain(elements(schema.get("enum"))) {
         surface.add(name, &format!("{name}.{}", text(Some(value))), None);
     }
     for (field, schema) in entries(schema.get("properties")) {
-        let place = Place { parent: name, name: &format!("{name}.{field}"), is_response };
-        add_schema(surface, place, "", schema);
+        let position =
+            SchemaPosition { parent: name, name: &format!("{name}.{field}"), is_response };
+        add_schema(surface, position, "", schema);
     }
     for field in required(schema).filter(|_| is_response) {
         surface.add(name, &format!("{name}.{field}"), ["always present".to_owned()]);
     }
     for key in ["items", "additionalProperties"] {
         if let Some(part) = schema.get(key) {
-            add_schema(surface, place, &format!("{role}{key} "), part);
+            add_schema(surface, position, &format!("{role}{key} "), part);
         }
     }
     for key in ["oneOf", "anyOf", "prefixItems"] {
         for part in elements(schema.get(key)) {
-            add_schema(surface, place, &format!("{role}{key} "), part);
+            add_schema(surface, position, &format!("{role}{key} "), part);
         }
     }
 }
