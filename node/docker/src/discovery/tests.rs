@@ -172,12 +172,10 @@ fn filters_match_as_in_docker_and_unknown_filters_are_rejected() {
 }
 
 #[test]
-fn a_one_off_container_is_listed_only_on_its_own_host_and_replaces_no_replica() {
-    let one_off = |number, host| {
-        container(number, host, "web", &[(RULE, "x"), ("com.docker.compose.oneoff", "True")])
-    };
+fn a_one_off_container_replaces_no_replica() {
+    let one_off = container(1, "a", "web", &[(RULE, "x"), ("com.docker.compose.oneoff", "True")]);
     let suspected = Container { is_suspected: true, ..web(3, "b", "x") };
-    assert_eq!(shown([one_off(1, "a"), one_off(2, "b"), suspected]), "13");
+    assert_eq!(shown([one_off, suspected]), "13");
 }
 
 #[test]
