@@ -76,12 +76,22 @@ fn doctor_reports_a_host_only_while_it_runs_an_unsupported_release() {
 
     // The row of a stopped host stays visible, because the host may be restarting for its upgrade.
     imitate_old_release(&two);
+    let old_row = one.ok(&format!("table get {row}"));
     two.stop();
     until("the host is down", || !one.ok("members").contains("two\talive"));
     assert!(!is_reported());
     two.start(&[]);
     until("the host is up", || one.ok("members").contains("two\talive"));
     assert!(!is_reported());
+
+    // Release 0.1.0 has neither row.
+    until("the host has written its row again", || {
+        let found = one.ctl(&format!("table get {row}"));
+        found.code == 0 && found.out != old_row
+    });
+    two.ok(&format!("table delete {row}"));
+    two.ok(&format!("table delete {}", row.replace("owner", "cluster")));
+    until("the host without rows is reported", is_reported);
 }
 
 #[test]
