@@ -85,6 +85,9 @@ fn key_and_passphrase_files_from_windows_are_accepted() {
         let import = |text| host.ctl_with("authority import", &mut encode(text).as_slice(), None);
         let incomplete = import(&key);
         assert!(incomplete.err.contains("on separate lines"), "{incomplete:?}");
+        let mixed = [utf16(&key), b"secret\n".to_vec()].concat();
+        let mixed = host.ctl_with("authority import", &mut mixed.as_slice(), None);
+        assert!(mixed.err.contains("save both as UTF-8"), "{mixed:?}");
         let both = format!("{key}{passphrase}");
         let imported = import(&both);
         assert_eq!(imported.code, 0, "{imported:?}");

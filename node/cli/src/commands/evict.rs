@@ -188,6 +188,10 @@ async fn import(client: &Client, io: &mut Io<'_>) -> Result<Authority, Failure> 
         let hint = "no passphrase was read; put the key and the passphrase on separate lines";
         return Err(ClientError::Refused(problem.with_hint(hint)).into());
     }
+    let is_garbled = !io.terminal.interactive && !request.passphrase.is_ascii();
+    let hint =
+        "if the key file is UTF-16, a passphrase that follows it must be too; save both as UTF-8";
+    let problem = if is_garbled { problem.with_hint(hint) } else { problem };
     // Retry with a byte order mark before the passphrase. Release 0.1 did not strip that mark from a passphrase file,
     // so it became part of the passphrase of exported keys.
     request.passphrase.insert_str(0, BOM);
@@ -206,6 +210,7 @@ fn read_secret(input: &mut dyn BufRead) -> Result<String, Failure> {
             let message = format!("a line of standard input is longer than {MAX_LINE_BYTES} bytes");
             return Err(Failure::Failed(message));
         }
+        text_input::check_first_line(&line).map_err(failed)?;
         let line = text_input::into_string(line).map_err(failed)?;
         // After `cat KEY PASSPHRASE`, the second file's byte order mark is in the middle of the input.
         match line.trim_start_matches(BOM).trim_end_matches(['\r', '\n']) {
