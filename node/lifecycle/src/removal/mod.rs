@@ -31,7 +31,7 @@ pub(crate) use self::engines::needs;
 pub use self::{engines::Need, refusal::Refusal, traces::Traces};
 use crate::{cluster::Cluster, docker::PROVISIONAL_PREFIX, ids::HostId};
 
-/// What one host knows about the use of a network.
+/// One host's knowledge of a network's use.
 #[derive(Clone, Debug)]
 pub struct Evidence<'a> {
     /// The network.
@@ -75,7 +75,7 @@ impl Contact {
     }
 }
 
-/// What to do next.
+/// The caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Remove the network without any further wait.

@@ -30,7 +30,7 @@ use crate::broken::Outcome;
 const TRANSIT_TIME: Duration = Duration::from_millis(1);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What happens to the responses of reachable hosts.
+/// The fate of the responses of reachable hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Responses {
     #[default]

@@ -33,7 +33,7 @@ pub(super) struct Removal {
     pub(super) absent: BTreeSet<usize>,
 }
 
-/// What needs a network without having an endpoint on it.
+/// A reason to keep a network that has no endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
     Kept,
