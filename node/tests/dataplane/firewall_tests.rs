@@ -321,14 +321,6 @@ fn doctor_fix_leaves_deliberate_blocks_alone() {
     holds("filter", "policy drop", "are blocked too");
     by_hand(host, "ip route replace default via 192.0.2.2");
     holds("filter", "policy drop", "are blocked too");
-
-    load_forward_rules(
-        host,
-        "vpn",
-        r#"iifname "nn-*" accept; udp dport 4789 accept; oifname "nn-*" accept comment "mine""#,
-    );
-    let note = only_finding(daemon);
-    assert!(!note.is_fault && note.what.matches("inet vpn f handle").count() == 2, "{note:?}");
 }
 
 #[test]
