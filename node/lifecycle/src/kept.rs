@@ -1,7 +1,7 @@
 //! Decides which networks return to Docker on every host after a prune.
 //!
-//! A host doesn't release its claim on a kept network at a prune, because the claim holds the network's Docker
-//! configuration, such as its Compose labels.
+//! A claim holds the network's Docker configuration, such as its Compose labels. Every host therefore claims a kept
+//! network, even if no container has used it, and doesn't release the claim at a prune.
 
 use netnode_api::{compose::PROJECT_LABEL, networks::Network};
 

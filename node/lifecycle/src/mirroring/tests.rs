@@ -271,6 +271,18 @@ fn a_kept_network_outlasts_the_only_host_that_has_claimed_it() {
 }
 
 #[test]
+fn an_unused_mirror_claims_a_kept_network_so_that_its_configuration_outlasts_its_creator() {
+    for (label, expected) in [(MANAGED_LABEL, vec![Step::Claim("n".into(), web())]), ("", vec![])] {
+        let mut host = Host::with(label);
+        host.cluster.claims.push(claim("b", web()));
+        host.add("d", Role::Mirror);
+        assert_eq!(host.steps(), []);
+        host.cluster.kept.insert("n".into());
+        assert_eq!(host.steps(), expected);
+    }
+}
+
+#[test]
 fn the_mark_has_no_effect_on_a_removed_network_a_duplicate_or_a_project() {
     let (mut gone, mut duplicate) = (pruned(""), pruned(""));
     gone.cluster.networks.clear();
