@@ -23,6 +23,7 @@ use crate::{
 
 const REMOVABLE: &str = "an absent host doesn't hold a network that it is known not to use";
 const ABSENCES: usize = 12;
+const WAITS: usize = 4;
 /// Longer than the failure detector needs, and shorter than the store keeps the rows of a failed host.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 
@@ -48,7 +49,6 @@ pub(super) fn run(world: &mut World) -> Outcome {
     let mut lab = Lab::start(world)?;
     let mut scenes: Vec<Scene> = vec![
         remove_before_rows_arrive,
-        use_during_the_wait,
         remove_what_the_absent_host_never_had,
         remove_after_a_long_partition,
         replace_after_a_restore,
@@ -56,6 +56,7 @@ pub(super) fn run(world: &mut World) -> Outcome {
         take_down_what_others_need,
         undo_beside_a_placement,
     ];
+    scenes.extend([use_during_the_wait as Scene; WAITS]);
     scenes.extend([remove_during_an_absence as Scene; ABSENCES]);
     lab.world.draws.shuffle(&mut scenes);
     for scene in scenes {

@@ -110,8 +110,16 @@ impl Lab<'_> {
         self.world.note(format_args!("asked     n{host} about {id}: {outcomes:?}"));
         let is_slow =
             self.responses == Responses::Late || outcomes.values().any(|it| *it == Contact::Absent);
-        self.take_concurrent_step()?;
-        self.pass(if is_slow { REQUEST_TIMEOUT } else { TRANSIT_TIME })?;
+        let wait = if is_slow { REQUEST_TIMEOUT } else { TRANSIT_TIME };
+        if self.concurrent_step.is_some() && self.world.draws.index(2) == 0 {
+            // The step comes so late that other hosts can't react to it before the decision.
+            self.pass(wait)?;
+            self.take_concurrent_step()?;
+            self.world.run_for(TRANSIT_TIME * 2)?;
+        } else {
+            self.take_concurrent_step()?;
+            self.pass(wait)?;
+        }
         Ok(outcomes)
     }
 
