@@ -78,7 +78,7 @@ impl Cluster {
         match table {
             KEPT_TABLE => self.kept.extend([network.into()]),
             PODMAN_CLAIMS_TABLE if !has_departed => {
-                self.on_podman.extend([(network.into(), host.into())])
+                self.on_podman.extend([(network.into(), host.into())]);
             }
             CLAIMS_TABLE => {
                 let Ok(spec) = serde_json::from_slice(value) else { return };

@@ -18,7 +18,7 @@ use crate::releases;
 /// The environment variable with the directory of a release that supports protocol versions up to 3.
 const UNSUPPORTED: &str = "NETDB_UNSUPPORTED";
 /// A member is reported once it has been down for a while and has kept sending outdated packets.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(120);
+const REPORT_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Creates nodes on loopback addresses.
 struct Lab {

@@ -298,7 +298,7 @@ impl Pair {
                 Ok(rows)
             });
             let rows = rows.await?;
-            rounds.push(Vec::from_iter(rows.into_iter().map(|it| (it.key, it.dot))));
+            rounds.push(rows.into_iter().map(|it| (it.key, it.dot)).collect::<Vec<_>>());
             self.start(1 - host).await?;
         }
         ensure!(rounds[1] == rounds[2] && rounds[2] == rounds[3], "{rounds:#?}");

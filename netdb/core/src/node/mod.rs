@@ -346,7 +346,7 @@ impl Node {
             }
             gossip::Output::NewerVersion(version) => self.follow_version(now, version),
             gossip::Output::OutdatedVersion { from, version } => {
-                self.handle_outdated(now, from, version)
+                self.handle_outdated(now, from, version);
             }
             gossip::Output::Duplicate(other) => self.handle_duplicate(now, other),
             gossip::Output::Rerouted { to, is_lost } => {

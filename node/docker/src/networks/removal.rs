@@ -36,7 +36,7 @@ pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
             }
             // The next reconciliation tries again, and reports a network that remains.
             Step::RemoveFromCluster(network) => {
-                drop(drop_network(env, &network, RemovalIntent::Unused).await)
+                drop(drop_network(env, &network, RemovalIntent::Unused).await);
             }
             _ => {}
         }

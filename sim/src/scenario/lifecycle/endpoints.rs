@@ -114,8 +114,8 @@ impl Lab<'_> {
         let scopes = scopes.iter().filter_map(|it| Some((it.name.as_str().parse().ok()?, Time(0))));
         self.hosts[host].published = Published { scopes: scopes.collect(), ..Published::default() };
         self.publish_endpoints(host)?;
-        let scopes =
-            Vec::from_iter(self.hosts[host].published.scopes.keys().map(ToString::to_string));
+        let scopes: Vec<_> =
+            self.hosts[host].published.scopes.keys().map(ToString::to_string).collect();
         scopes.iter().try_for_each(|it| self.world.mark_complete(host, it))?;
         self.advertise_uses(host)
     }

@@ -76,7 +76,6 @@ impl Step {
             (Project::Shop, 6 | 7) => Action::Undo,
             (Project::Shop, 8) => Action::AllowCopies,
             (Project::Shop, 20 | 21) => Action::Place { has_db: draws.index(2) == 0 },
-            (Project::Shop, 22..) => Action::Up,
             (Project::Blog, 20) => Action::Keep(draws.index(2) == 0),
             (Project::Blog, 21) => Action::NetworkRm,
             (Project::Blog, 22) => Action::HostAccess(draws.index(2) == 0),
@@ -85,7 +84,7 @@ impl Step {
             (Project::Blog, 24..) => Action::Edit(
                 [Subnet::Allocated, Subnet::Fixed(1), Subnet::Fixed(2)][draws.index(3)],
             ),
-            (_, 0..=6) => Action::Up,
+            (Project::Shop, 22..) | (_, 0..=6) => Action::Up,
             (_, 7..=11) => Action::Down,
             (_, 12) => Action::Stop,
             (_, 13) => Action::Prune,

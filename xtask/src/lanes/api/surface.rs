@@ -75,7 +75,7 @@ pub(super) fn unannounced(breaks: &Breaks, changelog: &str, released: &str) -> V
     let sections = changelog.split("\n## ").skip(1);
     let unreleased = sections.take_while(|it| !it.lines().next().is_some_and(is_released));
     // A name may be wrapped.
-    let section = Vec::from_iter(unreleased.flat_map(str::split_whitespace)).join(" ");
+    let section = unreleased.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
     let missing = breaks.iter().filter(|(name, _)| !section.contains(&format!("`{name}`")));
     missing.map(|(name, reasons)| format!("`{name}`: {}", reasons.join("; "))).collect()
 }
@@ -96,7 +96,7 @@ pub(super) fn assert_breaks(
     for (old, new, expected) in cases {
         assert!(released.contains(old), "{old}");
         let breaks = before.breaks(&surface(&released.replace(old, new)));
-        assert_eq!(Vec::from_iter(breaks.keys()), *expected, "{old} -> {new}: {breaks:?}");
+        assert_eq!(breaks.keys().collect::<Vec<_>>(), *expected, "{old} -> {new}: {breaks:?}");
     }
 }
 

@@ -64,7 +64,7 @@ impl<'a> Crate<'a> {
             path.unwrap_or_default().trim_end_matches(':').to_owned()
         } else {
             let names = below.iter().rev().filter_map(|it| name(it));
-            Vec::from_iter(iter::once(owner.as_str()).chain(names)).join("::")
+            iter::once(owner.as_str()).chain(names).collect::<Vec<_>>().join("::")
         };
         Declaration {
             text,
@@ -97,7 +97,7 @@ impl<'a> Crate<'a> {
     fn definition(&self, id: &Value) -> Option<String> {
         let entry = self.json.pointer(&format!("/paths/{id}"))?;
         let path = entry.get("path").filter(|_| entry.get("kind") != Some(&"module".into()))?;
-        Some(Vec::from_iter(path.as_array()?.iter().filter_map(Value::as_str)).join("::"))
+        Some(path.as_array()?.iter().filter_map(Value::as_str).collect::<Vec<_>>().join("::"))
     }
 
     fn item(&self, id: &Value) -> Option<&Value> {
