@@ -80,9 +80,11 @@ fn after_a_rollback_a_rule_blocks_a_container_that_starts_before_dockers_api() {
         // The released programs don't copy the rule of a network whose name they have not recorded.
         for host in [NEW, OLD] {
             pair.stop(host).await?;
-            std::fs::remove_file(
-                pair.cluster.nodes[host].state_dir().join("removed-networks.json"),
-            )?;
+            // A daemon saves the names some time after a change, so the file may not exist yet.
+            let names = pair.cluster.nodes[host].state_dir().join("removed-networks.json");
+            if names.exists() {
+                std::fs::remove_file(names)?;
+            }
             pair.set_binaries(host, released);
         }
         pair.start(OLD).await?;
