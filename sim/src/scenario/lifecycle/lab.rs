@@ -107,6 +107,7 @@ pub(super) struct Lab<'a> {
     pub(super) responses: Responses,
     /// A step to take while the next removal waits for responses.
     pub(super) concurrent_step: Option<Step>,
+    are_reactions_delayed: bool,
     /// The number of writes and state changes so far.
     changes: u64,
     last_number: u16,
@@ -126,6 +127,7 @@ impl<'a> Lab<'a> {
             scope,
             responses: Responses::Prompt,
             concurrent_step: None,
+            are_reactions_delayed: false,
             changes: 0,
             last_number: 0,
         };
@@ -165,6 +167,14 @@ impl<'a> Lab<'a> {
         Ok(result)
     }
 
+    /// Takes the concurrent step while the background tasks of all hosts are too slow to react to it.
+    pub(super) fn take_concurrent_step_unnoticed(&mut self) -> Outcome {
+        let were_delayed = std::mem::replace(&mut self.are_reactions_delayed, true);
+        self.take_concurrent_step()?;
+        self.are_reactions_delayed = were_delayed;
+        Ok(())
+    }
+
     pub(super) fn take_concurrent_step(&mut self) -> Outcome {
         let is_free = |it: &Step| self.world.is_running(it.host) && !self.hosts[it.host].is_busy;
         let Some(step) = self.concurrent_step.take().filter(is_free) else { return Ok(()) };
@@ -192,7 +202,7 @@ impl<'a> Lab<'a> {
         while self.world.fabric.disk_is_behind(host) {
             self.world.run_for(MILLISECOND)?;
         }
-        Ok(self.react(false)?)
+        if self.are_reactions_delayed { Ok(()) } else { Ok(self.react(false)?) }
     }
 
     /// Writes or deletes a row for a background task, which no operation waits for.

@@ -114,7 +114,7 @@ impl Lab<'_> {
         if self.concurrent_step.is_some() && self.world.draws.index(2) == 0 {
             // The step comes so late that other hosts can't react to it before the decision.
             self.pass(wait)?;
-            self.take_concurrent_step()?;
+            self.take_concurrent_step_unnoticed()?;
             self.world.run_for(TRANSIT_TIME * 2)?;
         } else {
             self.take_concurrent_step()?;
