@@ -21,8 +21,8 @@ use nix::{
 };
 
 /// Cargo's options for the programs of a cluster.
-pub(crate) const NODE_PROGRAMS: [&str; 3] =
-    ["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni"];
+pub(crate) const NODE_PROGRAMS: [&str; 4] =
+    ["--bin=netnode", "--bin=netdbctl", "--bin=netnode-cni", "--bin=netnode-tunnel"];
 /// The environment variable that marks the commands of a shell, and the processes that they start.
 const OWNER_ENV: &str = "XTASK_SHELL";
 /// The server that a user's compiler wrapper may start. Other builds share it, so it is no leftover.

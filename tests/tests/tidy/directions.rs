@@ -23,7 +23,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "netdb-sim",
         &["netdb-core", "netdb-gossip-core", "netnode-api", "netnode-lifecycle", "netnode-plan"],
     ),
-    ("netnode-kernel", &["netnode-plan"]),
+    ("netnode-tunnel-control", &[]),
+    // The tunnel must stay small, and independent of the daemon that starts it.
+    ("netnode-tunnel", &["netnode-tunnel-control"]),
+    ("netnode-kernel", &["netnode-plan", "netnode-tunnel-control"]),
     // The DNS server needs no tables, because its caller supplies all names.
     ("netnode-dns", &["netnode-values"]),
     ("netnode-api", &["netnode-fix", "netnode-values"]),
@@ -87,6 +90,8 @@ const NOT_IN_A_CORE: &[&str] = &["tokio", "mio", "socket2", "getrandom", "nix", 
 /// Daemon dependencies, which an API client must not have to build.
 const NOT_IN_THE_API: &[&str] =
     &["axum", "chacha20poly1305", "foca", "redb", "snow", "tracing-subscriber", "x25519-dalek"];
+/// The only package that may contain unsafe code, or link C code.
+const TUNNEL: &str = "netnode-tunnel";
 /// The most packages that an embedder of the library has to build, including our own.
 const MAX_LIBRARY_PACKAGES: usize = 75;
 
@@ -225,7 +230,7 @@ fn there_is_one_clippy_configuration() {
 #[test]
 fn every_package_inherits_the_workspace_lints() {
     let mut offences = Vec::new();
-    for package in Workspace::read().0 {
+    for package in Workspace::read().0.iter().filter(|package| package.name != TUNNEL) {
         let path = format!("{}/Cargo.toml", package.folder);
         if !fs::read_to_string(root().join(&path)).unwrap().contains("[lints]\nworkspace = true\n")
         {
@@ -233,4 +238,22 @@ fn every_package_inherits_the_workspace_lints() {
         }
     }
     tree::none(&offences);
+}
+
+/// Cargo can't override a single inherited lint, so the tunnel has a copy of the list.
+#[test]
+fn the_tunnel_differs_from_the_workspace_lints_only_in_permitting_unsafe_code() {
+    let read =
+        |path| fs::read_to_string(root().join(path)).unwrap().parse::<toml::Table>().unwrap();
+    let mut expected = read("Cargo.toml")["workspace"]["lints"].clone();
+    expected["rust"]["unsafe_code"] = "deny".into();
+    assert_eq!(read("node/tunnel/Cargo.toml")["lints"], expected);
+}
+
+/// `deny.toml` permits ring and second versions of crates below gotatun.
+#[test]
+fn only_the_tunnel_depends_on_gotatun() {
+    let users = cargo(&["tree", "--workspace", "--prefix=none", "--invert=gotatun"]);
+    let users: Vec<_> = users.lines().filter_map(|line| line.split_whitespace().next()).collect();
+    assert_eq!(users, ["gotatun", TUNNEL]);
 }

@@ -51,7 +51,7 @@ pub(crate) const ORCHESTRATORS: Environment = Environment {
 pub(crate) const RUST_AARCH64: Environment = Environment {
     variable: "NETDB_RUST_AARCH64",
     prefix: "/var/tmp/netdb-rust-aarch64",
-    packages: &["rust=1.94", "rust-std-aarch64-unknown-linux-gnu=1.94"],
+    packages: &["rust=1.95", "rust-std-aarch64-unknown-linux-gnu=1.95"],
     programs: &["rustc"],
 };
 

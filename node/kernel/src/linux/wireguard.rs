@@ -1,46 +1,41 @@
-//! Configures the host's WireGuard link and its peers. `devices` uses the same requests for other links.
+//! Configures the host's WireGuard link and its peers, in the kernel's `module` or in a `userspace` process.
 //!
-//! The link has no ownership mark, so the rest of netnode treats it as an uplink, like any other VPN
-//! interface.
+//! An existing link keeps its kind, and a new link uses the module if the kernel has it. The link has no ownership
+//! mark, so the rest of netnode treats it as an uplink, like any other VPN interface.
 
 mod device_routes;
 mod devices;
+mod module;
 mod path_mtu;
+mod userspace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{IpAddr, Ipv4Addr},
-    time::{Duration, SystemTime},
+    os::fd::OwnedFd,
+    time::SystemTime,
 };
 
 use ipnet::IpNet;
-use netlink_packet_core::{Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NlasIterator, Parseable};
+use netlink_packet_core::NLM_F_CREATE;
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo},
+    link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkLayerType},
 };
-use netlink_packet_wireguard::{
-    WireguardAddressFamily, WireguardAllowedIp, WireguardAllowedIpAttr as IpAttribute,
-    WireguardAttribute as Attribute, WireguardCmd, WireguardPeer,
-    WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
-};
-use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Device, DeviceChange, Key, LINK, Peer};
-use nix::libc::{ENODEV, ENOENT, EOPNOTSUPP};
+use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Device, DeviceChange, Key, LINK};
+use nix::libc::ENODEV;
 
 pub use self::{
     devices::{DeviceGateways, TunnelSetup},
     path_mtu::{MtuProber, path_mtus, set_path_mtus},
 };
+use self::{module::ModuleLink, userspace::UserspaceLink};
 use super::{
     forwarding::enable_sysctl,
-    generic, nets, query,
-    socket::{RawMessage, Socket},
+    nets, query,
+    socket::Socket,
     write::{self, link_named},
 };
-
-/// Maximum number of allowed IPs per message, because an attribute is limited to 64 KiB.
-const MAX_ALLOWED_IPS: usize = 1024;
 
 /// The desired configuration of the WireGuard link.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,18 +53,21 @@ pub struct LinkSetup {
 }
 
 /// A blocking handle to the host's WireGuard link, which may not exist yet.
+///
+/// After [`set_up`](Self::set_up), the handle supervises the userspace tunnel: each call replaces a process that is
+/// dead or hung, and restores its peers. Keep the handle after an error, because only the handle remembers these peers.
 #[derive(Debug)]
 pub struct WireGuardLink {
-    name: &'static str,
     route: Socket,
-    generic: Socket,
-    family: u16,
+    /// Reopened after an error, because the kernel module may have been reloaded.
+    module: Option<ModuleLink>,
+    userspace: UserspaceLink,
 }
 
-/// The state of the WireGuard link, as read from the kernel.
+/// The state of a WireGuard link.
 #[derive(Debug, Default)]
 pub struct SeenWireGuard {
-    /// The public key, if a private key is configured.
+    /// The public key, if a private key is configured. A TUN device whose process is dead or hung has none.
     pub public: Option<Key>,
     /// The UDP listen port.
     pub port: u16,
@@ -77,92 +75,142 @@ pub struct SeenWireGuard {
     pub device: Device,
     /// The time of the latest handshake, for each peer that has completed one.
     pub handshakes: BTreeMap<Key, SystemTime>,
+    /// Whether the link is a TUN device for `netnode-tunnel`, instead of a link of the kernel's WireGuard.
+    pub is_userspace: bool,
+}
+
+/// The kind of an existing link.
+enum Kind {
+    Module,
+    /// A TUN device, whose alias names the control socket of its process.
+    Tun {
+        alias: Option<String>,
+    },
+    Foreign,
 }
 
 impl WireGuardLink {
-    /// Opens the netlink sockets and loads the WireGuard module, without creating the link.
+    /// Checks that the link exists or could be created. It may load the WireGuard module, but starts and creates
+    /// nothing.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`]: the kernel has no WireGuard.
+    /// If the kernel has no WireGuard: [`io::ErrorKind::Unsupported`] if `/dev/net/tun` can't be opened, and
+    /// [`io::ErrorKind::NotFound`] if `netnode-tunnel` is not installed.
     pub fn open() -> io::Result<Self> {
-        let mut generic = Socket::generic()?;
-        let family = generic::family(&mut generic, "wireguard").map_err(map_missing_module)?;
-        Ok(Self { name: LINK, route: Socket::route()?, generic, family })
+        let mut link =
+            Self { route: Socket::route()?, module: None, userspace: UserspaceLink::default() };
+        if link.kind()?.is_none() && !link.has_module()? {
+            userspace::check_requirements()?;
+        }
+        Ok(link)
     }
 
     /// Reads the link, or returns `None` if it doesn't exist.
     ///
     /// # Errors
-    /// Permission is denied, or a link of another type has the name ([`io::ErrorKind::AlreadyExists`]).
+    /// Permission is denied, a link of another type has the name ([`io::ErrorKind::AlreadyExists`]), or the userspace
+    /// tunnel can't be restarted.
     pub fn look(&mut self) -> io::Result<Option<SeenWireGuard>> {
-        let parts = match self.generic.dump_raw(&self.message(WireguardCmd::GetDevice, Vec::new()))
-        {
-            Ok(parts) => parts,
-            Err(error) if error.raw_os_error() == Some(ENODEV) => return Ok(None),
-            Err(error) if error.raw_os_error() == Some(EOPNOTSUPP) => {
-                return Err(io::ErrorKind::AlreadyExists.into());
-            }
-            Err(error) => return Err(error),
-        };
-        let mut seen = SeenWireGuard::default();
-        for part in &parts {
-            for attribute in NlasIterator::new(part.get(generic::HEADER_LEN..).unwrap_or_default())
-            {
-                match Attribute::parse(&attribute.map_err(io::Error::other)?)
-                    .map_err(io::Error::other)?
-                {
-                    Attribute::PublicKey(key) => seen.public = Some(Key(key)),
-                    Attribute::ListenPort(port) => seen.port = port,
-                    Attribute::Peers(peers) => {
-                        for peer in &peers {
-                            merge_peer(&mut seen, peer);
-                        }
-                    }
-                    _ => {}
-                }
-            }
+        if let Some(seen) = self.userspace.look_if_connected() {
+            return Ok(Some(seen));
         }
-        Ok(Some(seen))
+        match self.kind()? {
+            None => Ok(None),
+            Some(Kind::Module) => self.with_module(ModuleLink::look),
+            Some(Kind::Tun { alias }) => {
+                self.userspace.look(&mut self.route, alias.as_deref()).map(Some)
+            }
+            Some(Kind::Foreign) => Err(io::ErrorKind::AlreadyExists.into()),
+        }
     }
 
     /// Creates the link or corrects its configuration, and returns its index.
     ///
     /// # Errors
-    /// The kernel rejected a request, with [`io::ErrorKind::AddrInUse`] if the port is in use.
+    /// A request was rejected, with [`io::ErrorKind::AddrInUse`] if the port is in use. The errors of
+    /// [`open`](Self::open) and [`look`](Self::look) also apply.
     pub fn set_up(&mut self, setup: &LinkSetup) -> io::Result<u32> {
-        let seen = if let Some(seen) = self.look()? {
-            seen
-        } else {
-            self.create(None)?;
-            SeenWireGuard::default()
-        };
-        if (seen.public, seen.port) != (Some(setup.public), setup.port) {
-            self.set_device(vec![
-                Attribute::PrivateKey(setup.private),
-                Attribute::ListenPort(setup.port),
-            ])?;
+        match self.kind()? {
+            Some(Kind::Foreign) => return Err(io::ErrorKind::AlreadyExists.into()),
+            Some(Kind::Tun { alias }) => {
+                self.userspace.set_up(&mut self.route, alias.as_deref(), setup)?;
+            }
+            None if !self.has_module()? => {
+                userspace::check_requirements()?;
+                self.userspace.set_up(&mut self.route, None, setup)?;
+            }
+            Some(Kind::Module) | None => self.with_module(|module| module.set_up(setup))?,
         }
-        let index = self.bring_up(setup.mtu)?;
+        let index = bring_up(&mut self.route, LINK, setup.mtu)?;
         self.set_addresses(index, setup.addresses)?;
         enable_sysctl(&format!("/proc/sys/net/ipv4/conf/{LINK}/forwarding"))?;
         Ok(index)
     }
 
-    fn create(&mut self, option: Option<LinkAttribute>) -> io::Result<()> {
-        let mut link = link_named(self.name, option);
-        link.attributes.push(LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Wireguard)]));
-        self.route.change(&RouteNetlinkMessage::NewLink(link), NLM_F_CREATE | NLM_F_EXCL)
+    /// Adds, updates or removes a peer.
+    ///
+    /// # Errors
+    /// The request was rejected. The userspace tunnel accepts changes only from a handle that has set the link up.
+    pub fn apply(&mut self, change: &DeviceChange) -> io::Result<()> {
+        if let Some(result) = self.userspace.apply_if_connected(change) {
+            return result;
+        }
+        // The handle of the module is open only while the link is not known to be a TUN device.
+        if self.module.is_none()
+            && let Some(Kind::Tun { .. }) = self.kind()?
+        {
+            return self.userspace.restart_and_apply(&mut self.route, change);
+        }
+        self.with_module(|module| module.apply(change))
     }
 
-    /// Sets the MTU and opens the UDP port, and returns the link's index.
-    fn bring_up(&mut self, mtu: u32) -> io::Result<u32> {
-        let link = query::link(&mut self.route, link_named(self.name, []))?;
-        let link = link.ok_or(io::ErrorKind::InvalidData)?;
-        let mtu = LinkAttribute::Mtu(mtu);
-        if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
-            self.route.change(&write::set_flags(link_named(self.name, [mtu]), LinkFlags::Up), 0)?;
+    /// Removes the link if it exists, and ends its process if it has one.
+    ///
+    /// # Errors
+    /// The kernel rejected the request.
+    pub fn remove(&mut self) -> io::Result<()> {
+        let kind = self.kind()?;
+        if let Some(Kind::Tun { alias }) = &kind {
+            self.userspace.connect(alias.as_deref());
         }
-        Ok(link.header.index)
+        if let Some(Kind::Module | Kind::Tun { .. }) = kind {
+            self.route.change(&RouteNetlinkMessage::DelLink(link_named(LINK, [])), 0)?;
+        }
+        self.userspace.end();
+        Ok(())
+    }
+
+    /// A descriptor that becomes readable when the current userspace process has exited, and then stays readable.
+    /// Call [`look`](Self::look) at that moment, and ask for a new descriptor. Returns `None` without such a process.
+    pub fn exit_watch(&self) -> Option<OwnedFd> {
+        self.userspace.exit_watch()
+    }
+
+    /// Reads the kind of the link, and discards any state that belongs to another kind.
+    fn kind(&mut self) -> io::Result<Option<Kind>> {
+        let kind = read_kind(&mut self.route)?;
+        if let Some(Kind::Tun { .. }) = kind {
+            self.module = None;
+        } else {
+            self.userspace.end();
+        }
+        Ok(kind)
+    }
+
+    fn has_module(&mut self) -> io::Result<bool> {
+        self.module = None;
+        match self.with_module(|_| Ok(())) {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    fn with_module<T>(
+        &mut self,
+        call: impl FnOnce(&mut ModuleLink) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let mut module = self.module.take().map_or_else(|| ModuleLink::open(LINK), Ok)?;
+        call(&mut module).inspect(|_| self.module = Some(module))
     }
 
     fn set_addresses(&mut self, index: u32, addresses: Addresses) -> io::Result<()> {
@@ -183,110 +231,38 @@ impl WireGuardLink {
         }
         Ok(())
     }
-
-    /// Adds, updates or removes a peer.
-    ///
-    /// # Errors
-    /// The kernel rejected the request.
-    pub fn apply(&mut self, change: &DeviceChange) -> io::Result<()> {
-        let change = match change {
-            DeviceChange::Remove(key) => {
-                return self
-                    .set_peer(*key, vec![PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)]);
-            }
-            DeviceChange::Set(change) => change,
-        };
-        let mut attributes = vec![PeerAttribute::PersistentKeepalive(change.keepalive)];
-        attributes.extend(change.endpoint.map(PeerAttribute::Endpoint));
-        let replace = PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps);
-        attributes.extend(change.replaces_allowed.then_some(replace));
-        let allowed = |some: &[Ipv4Addr]| {
-            PeerAttribute::AllowedIps(some.iter().map(|at| single_address((*at).into())).collect())
-        };
-        let mut chunks = change.allowed.chunks(MAX_ALLOWED_IPS);
-        attributes.extend(chunks.next().map(allowed));
-        self.set_peer(change.key, attributes)?;
-        chunks.try_for_each(|chunk| self.set_peer(change.key, vec![allowed(chunk)]))
-    }
-
-    /// Removes the link if it exists.
-    ///
-    /// # Errors
-    /// The kernel rejected the request.
-    pub fn remove(&mut self) -> io::Result<()> {
-        match self.look() {
-            Ok(Some(_)) => {
-                self.route.change(&RouteNetlinkMessage::DelLink(link_named(self.name, [])), 0)
-            }
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-            Ok(None) | Err(_) => Ok(()),
-        }
-    }
-
-    fn set_peer(&mut self, Key(key): Key, mut attributes: Vec<PeerAttribute>) -> io::Result<()> {
-        attributes.push(PeerAttribute::PublicKey(key));
-        self.set_device(vec![Attribute::Peers(vec![WireguardPeer(attributes)])])
-    }
-
-    fn set_device(&mut self, attributes: Vec<Attribute>) -> io::Result<()> {
-        let message = self.message(WireguardCmd::SetDevice, attributes);
-        self.generic
-            .request_raw(RawMessage { flags: message.flags | NLM_F_ACK, ..message })
-            .map(drop)
-    }
-
-    fn message(&self, command: WireguardCmd, mut attributes: Vec<Attribute>) -> RawMessage {
-        attributes.push(Attribute::IfName(self.name.to_owned()));
-        let mut bytes = vec![0; attributes.as_slice().buffer_len()];
-        attributes.as_slice().emit(&mut bytes);
-        generic::message(self.family, command.into(), &bytes)
-    }
 }
 
-fn map_missing_module(error: io::Error) -> io::Error {
-    if error.raw_os_error() == Some(ENOENT) { io::ErrorKind::Unsupported.into() } else { error }
-}
-
-fn single_address(address: IpAddr) -> WireguardAllowedIp {
-    let (family, length) = match address {
-        IpAddr::V4(_) => (WireguardAddressFamily::Ipv4, 32),
-        IpAddr::V6(_) => (WireguardAddressFamily::Ipv6, 128),
+fn read_kind(route: &mut Socket) -> io::Result<Option<Kind>> {
+    let link = match query::link(route, link_named(LINK, [])) {
+        Err(error) if error.raw_os_error() == Some(ENODEV) => return Ok(None),
+        link => link?.ok_or(io::ErrorKind::InvalidData)?,
     };
-    WireguardAllowedIp(vec![
-        IpAttribute::Family(family),
-        IpAttribute::IpAddr(address),
-        IpAttribute::Cidr(length),
-    ])
-}
-
-/// Merges a dumped peer into the device. A peer with many allowed IPs spans several messages.
-fn merge_peer(seen: &mut SeenWireGuard, WireguardPeer(attributes): &WireguardPeer) {
-    let key = attributes.iter().find_map(|attribute| match attribute {
-        PeerAttribute::PublicKey(key) => Some(Key(*key)),
-        _ => None,
-    });
-    let Some(key) = key else { return };
-    let peer: &mut Peer = seen.device.0.entry(key).or_default();
-    for attribute in attributes {
+    let (mut infos, mut alias) = (Vec::new(), None);
+    for attribute in link.attributes {
         match attribute {
-            PeerAttribute::Endpoint(at) => peer.endpoint = Some(*at),
-            PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive = *seconds,
-            PeerAttribute::LastHandshake(time) if time.seconds > 0 => {
-                let time = SystemTime::UNIX_EPOCH
-                    .checked_add(Duration::from_secs(time.seconds.unsigned_abs()));
-                seen.handshakes.extend(time.map(|time| (key, time)));
-            }
-            PeerAttribute::RxBytes(bytes) => peer.received = *bytes,
-            PeerAttribute::TxBytes(bytes) => peer.sent = *bytes,
-            PeerAttribute::AllowedIps(all) => {
-                peer.allowed.extend(all.iter().flat_map(|ip| &ip.0).filter_map(
-                    |part| match part {
-                        IpAttribute::IpAddr(IpAddr::V4(address)) => Some(*address),
-                        _ => None,
-                    },
-                ));
-            }
+            LinkAttribute::LinkInfo(all) => infos = all,
+            LinkAttribute::IfAlias(text) => alias = Some(text),
             _ => {}
         }
     }
+    let has_kind = |kind| infos.contains(&LinkInfo::Kind(kind));
+    // A TAP device has the same kind as a TUN device, but carries Ethernet.
+    Ok(Some(if has_kind(InfoKind::Tun) && link.header.link_layer_type == LinkLayerType::None {
+        Kind::Tun { alias }
+    } else if has_kind(InfoKind::Wireguard) {
+        Kind::Module
+    } else {
+        Kind::Foreign
+    }))
+}
+
+/// Sets the MTU of a link and brings it up, and returns its index.
+fn bring_up(route: &mut Socket, name: &str, mtu: u32) -> io::Result<u32> {
+    let link = query::link(route, link_named(name, []))?.ok_or(io::ErrorKind::InvalidData)?;
+    let mtu = LinkAttribute::Mtu(mtu);
+    if !link.header.flags.contains(LinkFlags::Up) || !link.attributes.contains(&mtu) {
+        route.change(&write::set_flags(link_named(name, [mtu]), LinkFlags::Up), 0)?;
+    }
+    Ok(link.header.index)
 }

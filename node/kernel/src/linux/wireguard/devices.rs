@@ -23,7 +23,11 @@ use netnode_plan::{
     wireguard::{DeviceChange, Key},
 };
 
-use super::{SeenWireGuard, WireGuardLink, device_routes::Router, single_address};
+use super::{
+    SeenWireGuard,
+    device_routes::Router,
+    module::{ModuleLink, single_address},
+};
 use crate::linux::{
     namespace::{Namespaces, inside},
     sandboxes::Sandboxes,
@@ -108,12 +112,12 @@ impl DeviceGateways {
     }
 }
 
-fn open_link() -> io::Result<WireGuardLink> {
-    Ok(WireGuardLink { name: TUNNEL_LINK, ..WireGuardLink::open()? })
+fn open_link() -> io::Result<ModuleLink> {
+    ModuleLink::open(TUNNEL_LINK)
 }
 
 fn set_peers(
-    link: &mut WireGuardLink,
+    link: &mut ModuleLink,
     seen: &SeenWireGuard,
     wanted: &BTreeMap<Key, (Ipv4Addr, NetworkId)>,
 ) -> io::Result<()> {
