@@ -88,7 +88,8 @@ spec:
             timeoutSeconds: 20
           terminationMessagePolicy: FallbackToLogsOnError
           resources: { requests: { cpu: 50m, memory: 50Mi } }
-          # Kubernetes requires this for Bidirectional mounts. netnode also enters network namespaces and changes sysctls.
+          # Kubernetes requires this for Bidirectional mounts. netnode also enters network namespaces and changes sysctls,
+          # and opens /dev/net/tun if the kernel lacks WireGuard.
           securityContext: { privileged: true }
           volumeMounts:
             # The plugin connects to /run/netnode.sock, and the runtime mounts the network namespaces of pods under /run.

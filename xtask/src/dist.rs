@@ -35,6 +35,8 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The plugin for container runtimes. The package installs it in the CNI directory, with a symlink for Podman
 /// 5.
 const PLUGIN: &str = "netnode-cni";
+/// The userspace WireGuard tunnel, which the daemon expects in its own directory.
+pub const TUNNEL: &str = "netnode-tunnel";
 const PLUGIN_FOLDER: &str = "usr/lib/cni";
 const PODMAN_DRIVER: &str = "usr/lib/netavark/netnode";
 /// The path of completions for each shell; `{}` is the program.
@@ -134,7 +136,8 @@ fn build_for(shell: &Shell, arch: Arch, dev: bool) -> Result<Binaries> {
     let path = env::join_paths([zig].into_iter().chain(env::split_paths(&path)))?;
     let (profile, folder) = if dev { ("dev", "debug") } else { (PROFILE, PROFILE) };
     let mut build = cargo(["zigbuild", "--profile", profile, "--locked"]);
-    build.args(["--package", "netnode", "--package", "netnode-cli", "--package", PLUGIN]);
+    // zig also compiles the C code that the tunnel links, for every architecture.
+    build.args(["netnode", "netnode-cli", PLUGIN, TUNNEL].map(|name| format!("--package={name}")));
     build.args(["--target", &format!("{}.{GLIBC}", arch.rust_target())]).env("PATH", path);
     if !dev {
         let remap = |from: &Path, to| format!("'--remap-path-prefix={}={to}'", from.display());
@@ -179,6 +182,7 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
         shell.run(Command::new(arch.strip().0).arg("-o").arg(stripped).arg(program))
     };
     strip(&programs.netnode.with_file_name(PLUGIN), PLUGIN_FOLDER)?;
+    strip(&programs.netnode.with_file_name(TUNNEL), "usr/bin")?;
     symlink(Path::new("../cni").join(PLUGIN), to.join(PODMAN_DRIVER))?;
     for (name, program) in [("netnode", &generators.netnode), ("netdbctl", &generators.netdbctl)] {
         strip(&programs.netnode.with_file_name(name), "usr/bin")?;
@@ -222,7 +226,9 @@ fn lay_out(shell: &Shell, arch: Arch, programs: &Binaries, generators: &Binaries
 
 /// Fails if the programs contain paths of this machine.
 fn check_no_build_paths() -> Result<()> {
-    for program in ["usr/bin/netnode", "usr/bin/netdbctl", "usr/lib/cni/netnode-cni"] {
+    for program in
+        ["usr/bin/netnode", "usr/bin/netdbctl", "usr/bin/netnode-tunnel", "usr/lib/cni/netnode-cni"]
+    {
         let mut grep = Command::new("grep");
         grep.args(["--quiet", "--text", "--fixed-strings", "-e"]).arg(root()).arg("-e");
         grep.arg(cargo_home()?).arg(files().join(program));

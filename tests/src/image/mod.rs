@@ -21,8 +21,12 @@ use serde_json::{Value, json};
 /// The image's name in the manifest. Users replace the registry with their own.
 pub const NAME: &str = concat!("registry.example/netnode:", env!("CARGO_PKG_VERSION"));
 /// netnode's programs, and their directories in the image.
-const PROGRAMS: [(&str, &str); 3] =
-    [("netnode", "usr/bin"), ("netdbctl", "usr/bin"), ("netnode-cni", "usr/lib/cni")];
+const PROGRAMS: [(&str, &str); 4] = [
+    ("netnode", "usr/bin"),
+    ("netnode-tunnel", "usr/bin"),
+    ("netdbctl", "usr/bin"),
+    ("netnode-cni", "usr/lib/cni"),
+];
 /// The system programs in the image. curl connects to the Kubernetes API server. The shell, `cat` and `sleep` hold the
 /// containers' DNS sockets open while netnode is updated.
 const TOOLS: [&str; 4] = ["/usr/bin/curl", "/bin/sh", "/bin/cat", "/bin/sleep"];

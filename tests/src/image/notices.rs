@@ -50,7 +50,7 @@ pub fn add_crates(to: &Path) -> Result<()> {
             .current_dir(env!("CARGO_MANIFEST_DIR")))
     };
     let used = cargo(
-        "tree --locked -p netnode -p netnode-cli -p netnode-cni -e normal,no-proc-macro --prefix none",
+        "tree --locked -p netnode -p netnode-cli -p netnode-cni -p netnode-tunnel -e normal,no-proc-macro --prefix none",
     )?;
     let metadata: Value =
         cargo("metadata --locked --format-version 1 --filter-platform host-tuple")?.parse()?;
@@ -69,7 +69,8 @@ pub fn add_crates(to: &Path) -> Result<()> {
         let directory = to.join(format!("{name}-{version}"));
         fs::create_dir_all(&directory)?;
         fs::write(directory.join("SPDX"), field("license"))?;
-        for file in fs::read_dir(Path::new(field("manifest_path")).with_file_name(""))? {
+        let source = Path::new(field("manifest_path")).with_file_name("");
+        for file in fs::read_dir(&source)? {
             let file = file?;
             let upper = file.file_name().to_string_lossy().to_uppercase();
             if ["LICEN", "COPY", "NOTICE"].iter().any(|it| upper.starts_with(it))
@@ -77,6 +78,12 @@ pub fn add_crates(to: &Path) -> Result<()> {
             {
                 fs::copy(file.path(), directory.join(file.file_name()))?;
             }
+        }
+        // gotatun is published without a licence file, and has its notice at the top of each source file.
+        let code = fs::read_to_string(source.join("src/lib.rs")).unwrap_or_default();
+        let (header, _) = code.split_once("\n\n").unwrap_or_default();
+        if fs::read_dir(&directory)?.count() == 1 && header.contains("Copyright") {
+            fs::write(directory.join("NOTICE"), header)?;
         }
     }
     Ok(())

@@ -31,7 +31,12 @@ fn the_simulated_cluster_is_in_the_workspace_build_but_not_in_the_shipped_progra
         features(packages, "normal").into_iter().filter(is_for_tests).collect()
     };
     assert!(for_tests("--workspace").iter().any(|line| line.starts_with("netdb-embedded ")));
-    for package in ["--package=netnode", "--package=netnode-cli", "--package=netnode-cni"] {
+    for package in [
+        "--package=netnode",
+        "--package=netnode-cli",
+        "--package=netnode-cni",
+        "--package=netnode-tunnel",
+    ] {
         none(&for_tests(package));
     }
 }

@@ -13,6 +13,7 @@ use netdb_tests::{
 
 use super::{Lane, Size, Verdict, debian::Debian, inputs};
 use crate::{
+    dist::TUNNEL,
     shell::{Shell, root},
     tools,
 };
@@ -152,6 +153,7 @@ fn prepare_control_node(host: &Debian, programs: &Binaries) -> Result<()> {
     let (package, deb) = (root().join("node/package"), host.path("/srv/deb"));
     fs::copy(&programs.netnode, deb.join("usr/bin/netnode"))?;
     fs::copy(&programs.netdbctl, deb.join("usr/bin/netdbctl"))?;
+    fs::copy(programs.netnode.with_file_name(TUNNEL), deb.join("usr/bin").join(TUNNEL))?;
     fs::copy(package.join("postinst"), deb.join("DEBIAN/postinst"))?;
     for unit in ["netnode.service", "netnode-docker.service", "netnode-docker.socket"] {
         fs::copy(package.join(unit), deb.join("usr/lib/systemd/system").join(unit))?;

@@ -11,6 +11,7 @@ use nix::unistd::geteuid;
 
 use super::{Lane, Size, Verdict, debian::Debian, inputs};
 use crate::{
+    dist::TUNNEL,
     interrupt::unless_interrupted,
     shell::{Shell, root},
     tools::{self, debian_root},
@@ -202,6 +203,7 @@ fn install(debian: &Debian, programs: &Binaries, packages: Option<&Path>) -> Res
     let mut files = vec![
         (programs.netnode.clone(), "/usr/bin"),
         (programs.netdbctl.clone(), "/usr/bin"),
+        (programs.netnode.with_file_name(TUNNEL), "/usr/bin"),
         (unit, "/etc/systemd/system"),
     ];
     for entry in packages.map(fs::read_dir).transpose()?.into_iter().flatten() {

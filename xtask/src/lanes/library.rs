@@ -130,15 +130,19 @@ fn first_block<'a>(readme: &'a str, language: &str) -> Result<&'a str> {
     Ok(block.with_context(|| format!("{README} has no {language} block"))?.0)
 }
 
-/// Installs the daemon and its client from git, and writes and reads a row.
+/// Installs the daemon, its tunnel and its client from git, and writes and reads a row.
 fn install(shell: &Shell, url: &str) -> Result<()> {
     let profile = if shell.long() { "--profile=release" } else { "--profile=dev" };
     // Clean first, because with a shared target directory `cargo install --git` would reuse the build of an earlier
     // commit.
     shell.run(outside(&mut cargo(["clean", "--workspace", profile])))?;
     let prefix = TempDir::new()?;
-    let mut install = cargo(["install", "--locked", "--git", url, "netnode", "netnode-cli"]);
-    install.arg("--root").arg(prefix.path()).arg(profile);
+    let mut install = cargo(["install", "--locked", "--git", url]);
+    install
+        .args(["netnode", "netnode-cli", "netnode-tunnel"])
+        .arg("--root")
+        .arg(prefix.path())
+        .arg(profile);
     shell.run(outside(&mut install))?;
     ensure_built_from_head(&prefix.path().join("bin/netnode"))?;
     let binaries = Binaries::within(&prefix.path().join("bin"))?;

@@ -94,6 +94,8 @@ const OLD_PACKAGE_SCRIPT: &str = r#"cd "$OUT"
 umask 022
 dpkg-deb --raw-extract "$PACKAGE" old
 cp "$OLD/netnode" "$OLD/netdbctl" old/usr/bin
+rm old/usr/bin/netnode-tunnel
+[ ! -e "$OLD/netnode-tunnel" ] || cp "$OLD/netnode-tunnel" old/usr/bin
 sed -i 's/^Version: .*/&~old/' old/DEBIAN/control
 dpkg-deb -Znone --build old"#;
 

@@ -16,7 +16,7 @@ use netdb_tests::{
     web,
 };
 
-use crate::{lanes::debian::Debian, shell::root};
+use crate::{dist::TUNNEL, lanes::debian::Debian, shell::root};
 
 /// A Compose project, and the host port that its web server publishes.
 #[derive(Clone, Copy)]
@@ -148,6 +148,11 @@ impl Host {
         };
         fs::copy(&programs.netnode, write("/usr/bin/netnode", "")?)?;
         fs::copy(&programs.netdbctl, write("/usr/bin/netdbctl", "")?)?;
+        // The programs may be those of a release that has no tunnel.
+        let tunnel = programs.netnode.with_file_name(TUNNEL);
+        if tunnel.exists() {
+            fs::copy(tunnel, write(&format!("/usr/bin/{TUNNEL}"), "")?)?;
+        }
         for unit in ["netnode.service", "netnode-docker.service", "netnode-docker.socket"] {
             let text = fs::read_to_string(root().join("node/package").join(unit))?;
             write(&format!("/usr/lib/systemd/system/{unit}"), &text)?;
