@@ -9,6 +9,7 @@ mod offload;
 mod peer;
 mod peers;
 mod process;
+mod support;
 mod tunnel;
 mod udp;
 

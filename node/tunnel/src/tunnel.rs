@@ -2,10 +2,10 @@
 //!
 //! It blocks only in `poll`, and each source has a budget per turn, so that no source starves another.
 
-use std::{env, io, os::fd::AsFd, time::Duration};
+use std::{io, os::fd::AsFd, time::Duration};
 
 use bytes::BytesMut;
-use netnode_tunnel_control::{OFFLOADS_VARIABLE, Request, Response, Start, State};
+use netnode_tunnel_control::{Request, Response, Start, State};
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -15,9 +15,10 @@ use nix::{
 use crate::{
     control::{Control, failure},
     device::Device,
-    offload::{self, Joiner, Level},
+    offload::{self, Joiner},
     peers::Peers,
     process,
+    support::Limits,
     udp::Sockets,
 };
 
@@ -42,29 +43,24 @@ pub(crate) struct Tunnel {
 #[derive(Default)]
 struct Ready {
     device: bool,
-    v4: bool,
-    v6: bool,
+    /// The IPv4 socket and the IPv6 socket.
+    sockets: [bool; 2],
     control: bool,
 }
 
 impl Tunnel {
     pub(crate) fn open(start: Start) -> io::Result<Self> {
         process::require_net_admin()?;
-        let limit = match env::var(OFFLOADS_VARIABLE).as_deref() {
-            Ok("none") => Level::None,
-            Ok("tcp") => Level::Tcp,
-            Ok("udp") => Level::Udp,
-            _ => Level::Tunnel,
-        };
+        let limits = Limits::of_this_host();
         // Bind first. Opening the device notifies the daemon, which would immediately retry a port that is in use.
-        let mut sockets = Sockets::bind(start.port, limit > Level::None)?;
-        let device = Device::open(&start.link, limit)?;
+        let mut sockets = Sockets::bind(start.port, limits.sends_batches)?;
+        let device = Device::open(&start.link, limits.device)?;
         let mut peers = Peers::new(start.private);
         for peer in &start.peers {
             peers.restore(peer, &mut sockets);
         }
         sockets.flush();
-        let (joiner, build) = (Joiner::new(device.level()), start.build);
+        let (joiner, build) = (Joiner::new(device.level(), limits.merging), start.build);
         let (buffer, scratch) = (vec![0; BUFFER_SIZE], BytesMut::new());
         Ok(Self { device, sockets, peers, joiner, build, buffer, scratch })
     }
@@ -83,13 +79,13 @@ impl Tunnel {
                     self.peers.forget_source(local);
                 }
             }
-            for (is_ready, is_v4) in [(ready.v4, true), (ready.v6, false)] {
+            for (is_ready, is_v4) in ready.sockets.into_iter().zip([true, false]) {
                 if is_ready {
                     self.receive_datagrams(is_v4);
                 }
             }
             // The kernel often answers a packet before the write returns.
-            if (ready.device || ready.v4 || ready.v6) && self.send_packets().is_err() {
+            if (ready.device || ready.sockets.contains(&true)) && self.send_packets().is_err() {
                 return Ok(());
             }
             if ready.control {
@@ -114,14 +110,15 @@ impl Tunnel {
         let mut events = all.iter().map(|source| source.any().unwrap_or(true));
         let mut packets = events.by_ref().take(count);
         let [device, v4, v6] = [(); 3].map(|()| packets.next().unwrap_or(false));
-        Ok(Ready { device, v4, v6, control: events.any(|is_ready| is_ready) })
+        Ok(Ready { device, sockets: [v4, v6], control: events.any(|is_ready| is_ready) })
     }
 
     fn receive_datagrams(&mut self, is_v4: bool) {
         let Self { device, sockets, peers, joiner, buffer, .. } = self;
         let mut write = |frame: &[u8]| device.write(frame);
         let mut count = 0;
-        while count < PACKETS_PER_TURN
+        // Exceed the budget to complete a frame, because each write passes through the whole network stack.
+        while count < PACKETS_PER_TURN * if joiner.is_pending() { 2 } else { 1 }
             && let Some(received) = sockets.receive(is_v4, buffer)
         {
             count += received.bytes.len().div_ceil(received.segment_len).max(1);

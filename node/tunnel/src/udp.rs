@@ -44,7 +44,7 @@ pub(crate) struct Sockets {
     v4: Socket,
     v6: Option<Socket>,
     port: u16,
-    uses_offloads: bool,
+    sends_batches: bool,
     batch: Batch,
     control_buffer: Vec<u8>,
     /// The latest local address that the kernel refused as a source.
@@ -67,16 +67,16 @@ pub(crate) struct Received<'a> {
 }
 
 impl Sockets {
-    pub(crate) fn bind(port: u16, uses_offloads: bool) -> io::Result<Self> {
-        let v4 = bind((Ipv4Addr::UNSPECIFIED, port).into(), uses_offloads)?;
+    pub(crate) fn bind(port: u16, sends_batches: bool) -> io::Result<Self> {
+        let v4 = bind((Ipv4Addr::UNSPECIFIED, port).into())?;
         let port = v4.local_addr()?.as_socket().map_or(port, |at| at.port());
-        let v6 = match bind((Ipv6Addr::UNSPECIFIED, port).into(), uses_offloads) {
+        let v6 = match bind((Ipv6Addr::UNSPECIFIED, port).into()) {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
             result => Some(result?),
         };
         let control_buffer = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
         let batch = Batch::default();
-        Ok(Self { v4, v6, port, uses_offloads, batch, control_buffer, lost_source: None })
+        Ok(Self { v4, v6, port, sends_batches, batch, control_buffer, lost_source: None })
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -87,7 +87,7 @@ impl Sockets {
     pub(crate) fn set_port(&mut self, port: u16) -> io::Result<()> {
         if port != self.port {
             self.flush();
-            *self = Self::bind(port, self.uses_offloads)?;
+            *self = Self::bind(port, self.sends_batches)?;
         }
         Ok(())
     }
@@ -205,13 +205,13 @@ impl Transmit for Sockets {
         bytes.extend_from_slice(datagram);
         let limit = MAX_BATCH_BYTES.min(MAX_BATCH_DATAGRAMS * *segment_len);
         let is_full = bytes.len() + *segment_len > limit;
-        if is_full || datagram.len() < *segment_len || !self.uses_offloads {
+        if is_full || datagram.len() < *segment_len || !self.sends_batches {
             self.flush();
         }
     }
 }
 
-fn bind(at: SocketAddr, uses_offloads: bool) -> io::Result<Socket> {
+fn bind(at: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(at), Type::DGRAM.nonblocking(), None)?;
     if at.is_ipv4() {
         socket.set_broadcast(true)?;
@@ -223,7 +223,7 @@ fn bind(at: SocketAddr, uses_offloads: bool) -> io::Result<Socket> {
         setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
     }
     // These options only affect speed. In a user namespace, the system's limits apply to the buffers.
-    let _ = setsockopt(&socket, sockopt::UdpGroSegment, &uses_offloads);
+    let _ = setsockopt(&socket, sockopt::UdpGroSegment, &true);
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_SIZE)
         .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &SOCKET_BUFFER_SIZE));
     let _ = setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER_SIZE)

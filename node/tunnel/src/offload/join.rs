@@ -35,6 +35,7 @@ pub(crate) enum Destination {
 /// Collects packets until the flow changes or the caller flushes.
 pub(crate) struct Joiner {
     level: Level,
+    header_len: usize,
     /// Room for IP options, the offload header, and then the merged packet.
     buffer: Vec<u8>,
     run: Option<Run>,
@@ -58,8 +59,10 @@ struct Layout {
 }
 
 impl Joiner {
-    pub(crate) fn new(level: Level) -> Self {
-        Self { level, buffer: vec![0; OPTIONS_LEN + level.header_len()], run: None }
+    /// Creates a joiner for a device with these offloads, which uses them only up to `limit`.
+    pub(crate) fn new(device: Level, limit: Level) -> Self {
+        let (level, header_len) = (device.min(limit), device.header_len());
+        Self { level, header_len, buffer: vec![0; OPTIONS_LEN + header_len], run: None }
     }
 
     /// Adds an IPv4 packet, and calls `write` with each frame that is complete.
@@ -98,13 +101,18 @@ impl Joiner {
         self.write_from(start, &header, write);
     }
 
+    /// Whether packets wait to be written.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.run.is_some()
+    }
+
     fn packet_start(&self) -> usize {
-        OPTIONS_LEN + self.level.header_len()
+        OPTIONS_LEN + self.header_len
     }
 
     fn write_from(&mut self, start: usize, header: &Header, write: &mut impl FnMut(&[u8])) {
         let frame = self.buffer.get_mut(start..).unwrap_or_default();
-        header.write(frame.get_mut(..self.level.header_len()).unwrap_or_default());
+        header.write(frame.get_mut(..self.header_len).unwrap_or_default());
         write(frame);
         self.buffer.truncate(self.packet_start());
     }

@@ -7,6 +7,7 @@
     reason = "a test that can't do what it needs has failed"
 )]
 
+mod control;
 mod lab;
 mod paths;
 mod supervision;

@@ -1,4 +1,4 @@
-//! Bulk traffic arrives intact at every level of offloads, directly on the link and inside VXLAN.
+//! Bulk traffic arrives intact, directly on the link and inside VXLAN. `$NETNODE_TUNNEL_OFFLOADS` tests fewer offloads.
 
 use std::{
     io::{Read, Write},
@@ -31,12 +31,12 @@ fn send_stream(from: &Host, to: &Host, address: IpAddr) {
     sender.set_write_timeout(Some(TIMEOUT)).unwrap();
     receiver.set_read_timeout(Some(TIMEOUT)).unwrap();
     let sent = (0..=250).collect::<Vec<u8>>().repeat(STREAM_BYTES / 251);
-    let mut received = vec![0; sent.len()];
+    let mut content = vec![0; sent.len()];
     thread::scope(|scope| {
         scope.spawn(|| sender.write_all(&sent).unwrap());
-        receiver.read_exact(&mut received).unwrap();
+        receiver.read_exact(&mut content).unwrap();
     });
-    assert!(received == sent, "the stream to {address} was damaged");
+    assert!(content == sent, "the stream to {address} was damaged");
     let counters = to.run("nstat --ignore --noupdate");
     let is_error = |line: &&str| line.contains("CsumErrors") || line.contains("HdrErrors");
     assert_eq!(counters.lines().find(is_error), None);
