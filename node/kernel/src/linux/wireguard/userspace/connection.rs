@@ -2,7 +2,7 @@
 //! end of a connection is ever killed.
 
 use std::{
-    env,
+    fs,
     io::{self, BufRead, BufReader, Read, Write},
     os::{
         fd::{AsFd, OwnedFd},
@@ -14,7 +14,7 @@ use std::{
 };
 
 use netnode_tunnel_control::{
-    MAX_MESSAGE_BYTES, OFFLOADS_VARIABLE, PROGRAM, Request, Response, State, decode, encode,
+    MAX_MESSAGE_BYTES, PROGRAM, Request, Response, State, decode, encode,
 };
 use nix::{
     errno::Errno,
@@ -30,10 +30,11 @@ use super::program::Program;
 /// Timeouts count waits of this length instead of elapsed time, so that a pause of the whole machine doesn't make the
 /// tunnel look hung.
 const WAIT: Duration = Duration::from_millis(100);
-/// The number of waits after which a running process counts as hung.
+/// The number of waits after which a stopped or sleeping process counts as hung.
 const RESPONSE_WAITS: u32 = 20;
-/// The number of waits for a new process, which loads its program and computes a handshake for each peer.
-const START_WAITS: u32 = 200;
+/// The number of waits for a process that is starting, or is waiting for the CPU or the disk. Replacing such a process
+/// would only add to the load.
+const BUSY_WAITS: u32 = 200;
 /// How long a killed process may take to release the TUN device and the port, in milliseconds.
 const EXIT_TIMEOUT_MS: u16 = 5_000;
 /// The stack size of the thread that reaps a process, in bytes.
@@ -45,6 +46,7 @@ pub(super) struct Connection {
     name: String,
     /// A pidfd, unless the process is in another PID namespace.
     process: Option<OwnedFd>,
+    pid: Option<Pid>,
     health: Health,
 }
 
@@ -61,8 +63,8 @@ impl Connection {
         let (stream, input) = UnixStream::pair()?;
         let mut child = Command::new(&program.path)
             .arg("serve")
-            .env_clear()
-            .envs(env::var_os(OFFLOADS_VARIABLE).map(|value| (OFFLOADS_VARIABLE, value)))
+            // gotatun would capture a backtrace for each invalid datagram.
+            .env("RUST_LIB_BACKTRACE", "0")
             .stdin(OwnedFd::from(input))
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -74,7 +76,7 @@ impl Connection {
             _ => {}
         })?;
         let mut connection = connection?;
-        match connection.receive(START_WAITS) {
+        match connection.receive(BUSY_WAITS) {
             Ok(Response::Listening(name)) => Ok(Self { name, ..connection }),
             other => {
                 connection.kill();
@@ -103,7 +105,7 @@ impl Connection {
         stream.set_read_timeout(Some(WAIT))?;
         stream.set_write_timeout(Some(WAIT * RESPONSE_WAITS))?;
         let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
-        Ok(Self { stream: BufReader::new(stream), name, process, health: Health::Working })
+        Ok(Self { stream: BufReader::new(stream), name, process, pid, health: Health::Working })
     }
 
     pub(super) fn name(&self) -> &str {
@@ -153,7 +155,7 @@ impl Connection {
         if !self.is_working() {
             return Err(Errno::ECONNRESET.into());
         }
-        let waits = if let Request::Start(_) = request { START_WAITS } else { RESPONSE_WAITS };
+        let waits = if let Request::Start(_) = request { BUSY_WAITS } else { RESPONSE_WAITS };
         let sent = self.stream.get_mut().write_all(&encode(request)?);
         sent.and_then(|()| self.receive(waits)).inspect_err(|error| {
             let is_closed =
@@ -165,14 +167,25 @@ impl Connection {
     fn receive(&mut self, waits: u32) -> io::Result<Response> {
         let mut line = Vec::new();
         let mut limited = (&mut self.stream).take(MAX_MESSAGE_BYTES as u64);
-        for _ in 0..waits {
+        for count in 0..BUSY_WAITS {
+            // Check before the wait, because a process that has just responded is asleep again.
+            let is_last = count >= waits && !self.pid.is_some_and(is_busy);
             match limited.read_until(b'\n', &mut line) {
                 Ok(_) if line.ends_with(b"\n") => return decode(&line),
                 Ok(_) => return Err(Errno::ECONNRESET.into()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(error),
             }
+            if is_last {
+                break;
+            }
         }
         Err(Errno::ETIMEDOUT.into())
     }
+}
+
+/// Whether a process is runnable, or is waiting for the disk.
+fn is_busy(pid: Pid) -> bool {
+    let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
+    status.is_ok_and(|status| status.contains("State:\tR") || status.contains("State:\tD"))
 }
