@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    mem,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     time::SystemTime,
 };
@@ -28,16 +29,27 @@ const RESTART_RETRY_TICKS: [u8; 3] = [2, 5, 10];
 /// The number of ticks for which a handshake response counts as a handshake in progress.
 const CONFIRMATION_TICKS: u8 = 4;
 
-/// The destination for a peer's messages.
-pub(crate) trait Outbox {
+/// What a peer needs from the rest of the tunnel.
+pub(crate) trait Context {
+    /// Creates the protocol state for the peer with this key and persistent keepalive.
+    fn new_protocol(&self, key: Key, keepalive: u16) -> Tunn;
+
+    /// The source address that the routing table chooses for an IPv4 endpoint.
+    fn default_source(&self, remote: SocketAddr) -> Option<IpAddr>;
+
     /// Sends a message, and returns its size in bytes.
     fn send(&mut self, message: WgKind, path: Path) -> u64;
 }
 
 pub(crate) struct Peer {
     key: Key,
-    protocol: Tunn,
+    /// Created on first use, because it takes about 20 kB and most peers of a large cluster are never dialled.
+    protocol: Option<Box<Tunn>>,
+    keepalive: u16,
+    /// The path on which messages are sent.
     path: Option<Path>,
+    /// The path of the latest authentic message, unless `path` was changed since.
+    arrival: Option<Path>,
     pub(crate) allowed: BTreeSet<Ipv4Addr>,
     queue: VecDeque<Vec<u8>>,
     received: u64,
@@ -56,11 +68,13 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    pub(crate) fn new(key: Key, protocol: Tunn) -> Self {
+    pub(crate) fn new(key: Key) -> Self {
         Self {
             key,
-            protocol,
+            protocol: None,
+            keepalive: 0,
             path: None,
+            arrival: None,
             allowed: BTreeSet::new(),
             queue: VecDeque::new(),
             received: 0,
@@ -75,13 +89,13 @@ impl Peer {
     }
 
     /// Continues from the state in a previous process, whose sessions are lost.
-    pub(crate) fn restore(&mut self, state: &control::Peer, outbox: &mut impl Outbox) {
+    pub(crate) fn restore(&mut self, state: &control::Peer, context: &mut impl Context) {
         self.path = state.endpoint.map(|remote| Path { remote, local: state.source });
         (self.received, self.sent, self.handshake_s) =
             (state.received, state.sent, state.handshake_s);
-        self.protocol.set_persistent_keepalive(Some(state.keepalive));
+        self.keepalive = state.keepalive;
         self.restart_ticks = self.path.map(|_| 0);
-        self.initiate(false, outbox);
+        self.initiate(false, context);
     }
 
     pub(crate) fn state(&self) -> control::Peer {
@@ -89,7 +103,7 @@ impl Peer {
             key: self.key,
             endpoint: self.path.map(|path| path.remote),
             source: self.path.and_then(|path| path.local),
-            keepalive: self.protocol.persistent_keepalive().unwrap_or(0),
+            keepalive: self.keepalive,
             allowed: self.allowed.iter().copied().collect(),
             received: self.received,
             sent: self.sent,
@@ -102,40 +116,43 @@ impl Peer {
         &mut self,
         endpoint: Option<SocketAddr>,
         keepalive: u16,
-        outbox: &mut impl Outbox,
+        context: &mut impl Context,
     ) {
-        let (had_path, old) = (self.path.is_some(), self.protocol.persistent_keepalive());
-        self.path = endpoint.map(|remote| Path { remote, local: None }).or(self.path);
-        if old.unwrap_or(0) != keepalive {
-            self.protocol.set_persistent_keepalive(Some(keepalive));
+        let (had_path, old) = (self.path.is_some(), mem::replace(&mut self.keepalive, keepalive));
+        if let Some(remote) = endpoint {
+            (self.path, self.arrival) = (Some(Path { remote, local: None }), None);
+        }
+        if old != keepalive
+            && let Some(protocol) = &mut self.protocol
+        {
+            protocol.set_persistent_keepalive(Some(keepalive));
         }
         if !had_path && (keepalive > 0 || !self.queue.is_empty()) {
-            // Any handshake that the timers have started so far was never sent.
-            self.initiate(true, outbox);
-        } else if old.is_none() && keepalive > 0 {
-            self.send_packet(BytesMut::new(), outbox);
+            self.initiate(true, context);
+        } else if old == 0 && keepalive > 0 {
+            self.send_packet(BytesMut::new(), context);
         }
     }
 
     /// Lets the routing table choose the source address, if it was `local` so far.
     pub(crate) fn forget_source(&mut self, local: IpAddr) {
-        if let Some(path) = &mut self.path {
-            path.local.take_if(|at| *at == local);
+        if self.path.as_mut().and_then(|path| path.local.take_if(|at| *at == local)).is_some() {
+            self.arrival = None;
         }
     }
 
     /// Encrypts and sends a packet, or queues it until there is a session.
-    pub(crate) fn send_packet(&mut self, mut packet: BytesMut, outbox: &mut impl Outbox) {
+    pub(crate) fn send_packet(&mut self, mut packet: BytesMut, context: &mut impl Context) {
         if packet.len() < MAX_PADDED_LEN {
             packet.resize(packet.len().next_multiple_of(16), 0);
         }
-        if let Err(packet) = self.encrypt(Packet::from_bytes(packet), outbox) {
+        if let Err(packet) = self.encrypt(Packet::from_bytes(packet), context) {
             if self.queue.len() == MAX_QUEUED_PACKETS {
                 self.queue.pop_front();
             }
             // The copy releases the caller's buffer.
             self.queue.push_back(packet.to_vec());
-            self.initiate(false, outbox);
+            self.initiate(false, context);
         }
     }
 
@@ -145,20 +162,23 @@ impl Peer {
         &mut self,
         (message, length): (WgKind, usize),
         path: Option<Path>,
-        outbox: &mut impl Outbox,
+        context: &mut impl Context,
     ) -> Result<Option<Packet>, Rejected> {
         let session = match &message {
             WgKind::Data(data) => Some(data.header.receiver_idx.get()),
             _ => None,
         };
-        let (reply, packet) = match self.protocol.handle_incoming_packet(message) {
+        let (reply, packet) = match self.protocol(context).handle_incoming_packet(message) {
             TunnResult::WriteToNetwork(reply) => (Some(reply), None),
             TunnResult::WriteToTunnel(packet) => (None, Some(packet)),
             // A cookie doesn't prove who sent it.
             TunnResult::Done => return Ok(None),
             TunnResult::Err(_) => return Err(Rejected),
         };
-        (self.path, self.is_answered) = (path.or(self.path), true);
+        if let Some(path) = path.filter(|path| self.arrival != Some(*path) || reply.is_some()) {
+            self.roam(path, context);
+        }
+        self.is_answered = true;
         self.received = self.received.wrapping_add(length as u64);
         let is_confirmed = match &reply {
             Some(WgKind::HandshakeResp(response)) => {
@@ -173,73 +193,85 @@ impl Peer {
             }
         };
         if let Some(reply) = reply {
-            self.send_message(reply, outbox);
+            self.send_message(reply, context);
         }
         if is_confirmed {
             (self.has_session, self.restart_ticks, self.confirmation_ticks) = (true, None, 0);
             self.handshake_s = SystemTime::UNIX_EPOCH.elapsed().ok().map(|time| time.as_secs());
-            self.send_queue(outbox);
+            self.send_queue(context);
         }
         Ok(packet)
     }
 
     /// Runs the timers.
-    pub(crate) fn tick(&mut self, outbox: &mut impl Outbox) {
+    pub(crate) fn tick(&mut self, context: &mut impl Context) {
         self.confirmation_ticks = self.confirmation_ticks.saturating_sub(1);
-        match self.protocol.update_timers() {
+        let Some(protocol) = &mut self.protocol else { return };
+        match protocol.update_timers() {
             Ok(Some(message)) => {
                 let is_retry = matches!(message, WgKind::HandshakeInit(_)) && !self.is_answered;
                 if is_retry && let Some(path) = &mut self.path {
                     // The source address may be the reason for the silence.
-                    path.local = None;
+                    (path.local, self.arrival) = (None, None);
                 }
-                self.send_message(message, outbox);
+                self.send_message(message, context);
             }
             Ok(None) => {}
             // gotatun has given up and stops its timers, but a persistent keepalive must keep trying.
             Err(_) => {
-                self.protocol.reset();
+                protocol.reset();
                 (self.queue, self.has_session) = (VecDeque::new(), false);
             }
         }
         self.restart_ticks = self.restart_ticks.and_then(|ticks| ticks.checked_add(1));
         if self.restart_ticks.is_some_and(|ticks| RESTART_RETRY_TICKS.contains(&ticks)) {
-            self.initiate(true, outbox);
+            self.initiate(true, context);
         } else if !self.queue.is_empty() {
-            self.initiate(false, outbox);
+            self.initiate(false, context);
         }
     }
 
-    fn send_queue(&mut self, outbox: &mut impl Outbox) {
-        for packet in std::mem::take(&mut self.queue) {
-            self.send_packet(packet.as_slice().into(), outbox);
+    /// Replies from the address that the peer has dialled. If the routing table chooses that address anyway, the source
+    /// stays open, so that it follows a change of the uplink as it does with the kernel's WireGuard.
+    fn roam(&mut self, arrival: Path, context: &impl Context) {
+        let local = arrival.local.filter(|at| context.default_source(arrival.remote) != Some(*at));
+        (self.path, self.arrival) = (Some(Path { local, ..arrival }), Some(arrival));
+    }
+
+    fn protocol(&mut self, context: &impl Context) -> &mut Tunn {
+        self.protocol.get_or_insert_with(|| context.new_protocol(self.key, self.keepalive).into())
+    }
+
+    fn send_queue(&mut self, context: &mut impl Context) {
+        for packet in mem::take(&mut self.queue) {
+            self.send_packet(packet.as_slice().into(), context);
         }
     }
 
     /// Returns the packet if there is no session.
-    fn encrypt(&mut self, packet: Packet, outbox: &mut impl Outbox) -> Result<(), Packet> {
+    fn encrypt(&mut self, packet: Packet, context: &mut impl Context) -> Result<(), Packet> {
         if !self.has_session {
             return Err(packet);
         }
-        let message = self.protocol.encapsulate_with_session(packet)?;
-        self.send_message(message.into(), outbox);
+        let message = self.protocol(context).encapsulate_with_session(packet)?;
+        self.send_message(message.into(), context);
         Ok(())
     }
 
     /// Starts a handshake. Unless `replaces` is set, a handshake in progress continues instead.
-    fn initiate(&mut self, replaces: bool, outbox: &mut impl Outbox) {
+    fn initiate(&mut self, replaces: bool, context: &mut impl Context) {
         if self.path.is_some()
             && self.confirmation_ticks == 0
-            && let Some(message) = self.protocol.format_handshake_initiation(replaces)
+            && let Some(message) = self.protocol(context).format_handshake_initiation(replaces)
         {
-            self.send_message(message.into(), outbox);
+            self.send_message(message.into(), context);
         }
     }
 
-    fn send_message(&mut self, message: WgKind, outbox: &mut impl Outbox) {
+    fn send_message(&mut self, message: WgKind, context: &mut impl Context) {
         self.is_answered &= !matches!(message, WgKind::HandshakeInit(_));
         if let Some(path) = self.path {
-            self.sent = self.sent.wrapping_add(outbox.send(message, path));
+            self.sent = self.sent.wrapping_add(context.send(message, path));
         }
     }
 }

@@ -27,7 +27,7 @@ use netnode_tunnel_control::{self as control, Key, PeerChange};
 
 use crate::{
     offload::{self, Destination},
-    peer::{Outbox, Peer},
+    peer::{Context, Peer},
     udp::{Path, Transmit},
 };
 
@@ -44,7 +44,7 @@ type Slot = usize;
 pub(crate) struct Peers {
     private: StaticSecret,
     public: PublicKey,
-    slots: Vec<Option<Box<Peer>>>,
+    slots: Vec<Option<Peer>>,
     by_key: BTreeMap<Key, Slot>,
     by_address: HashMap<Ipv4Addr, Slot>,
     /// The peers by the indices of their sessions and handshakes. Each tick removes the indices that have expired.
@@ -58,9 +58,12 @@ pub(crate) struct Peers {
     scratch: BytesMut,
 }
 
-/// Sends the messages of one peer, and records the indices that responses will carry.
-struct PeerOutbox<'a, T> {
+/// Serves one peer. It sends the peer's messages, and records the indices that responses will carry.
+struct PeerContext<'a, T> {
     slot: Slot,
+    private: &'a StaticSecret,
+    indices: &'a IndexTable,
+    limiter: &'a Arc<RateLimiter>,
     by_index: &'a mut HashMap<u32, Slot>,
     network: &'a mut T,
 }
@@ -97,7 +100,7 @@ impl Peers {
     pub(crate) fn restore(&mut self, state: &control::Peer, network: &mut impl Transmit) {
         let slot = self.find_or_add(state.key);
         self.allow(slot, &state.allowed);
-        self.with_peer(slot, network, |peer, outbox| peer.restore(state, outbox));
+        self.with_peer(slot, network, |peer, context| peer.restore(state, context));
     }
 
     pub(crate) fn set(&mut self, change: &PeerChange, network: &mut impl Transmit) {
@@ -111,8 +114,8 @@ impl Peers {
             IpAddr::V6(_) => at,
         });
         let endpoint = endpoint.filter(|at| !self.is_inside(*at));
-        self.with_peer(slot, network, |peer, outbox| {
-            peer.configure(endpoint, change.keepalive, outbox);
+        self.with_peer(slot, network, |peer, context| {
+            peer.configure(endpoint, change.keepalive, context);
         });
     }
 
@@ -131,7 +134,7 @@ impl Peers {
     pub(crate) fn send(&mut self, packet: BytesMut, network: &mut impl Transmit) {
         let slot = offload::addresses(&packet).and_then(|(_, to)| self.by_address.get(&to));
         if let Some(&slot) = slot {
-            self.with_peer(slot, network, |peer, outbox| peer.send_packet(packet, outbox));
+            self.with_peer(slot, network, |peer, context| peer.send_packet(packet, context));
         }
     }
 
@@ -162,7 +165,7 @@ impl Peers {
         self.strict_limiter.try_reset_count();
         self.failed_handshakes = [self.failed_handshakes[1], 0];
         for slot in 0..self.slots.len() {
-            self.with_peer(slot, network, |peer, outbox| peer.tick(outbox));
+            self.with_peer(slot, network, |peer, context| peer.tick(context));
         }
         self.by_index.retain(|index, _| self.indices.in_use(*index));
     }
@@ -196,8 +199,8 @@ impl Peers {
             WgKind::Data(data) => self.by_index.get(&data.header.receiver_idx.get()),
         }?;
         let path = Some(path).filter(|path| !self.is_inside(path.remote));
-        let result = self.with_peer(slot, network, |peer, outbox| {
-            peer.receive((message, datagram.len()), path, outbox)
+        let result = self.with_peer(slot, network, |peer, context| {
+            peer.receive((message, datagram.len()), path, context)
         });
         Some((slot, result?.ok()?))
     }
@@ -211,19 +214,18 @@ impl Peers {
         &mut self,
         slot: Slot,
         network: &mut T,
-        call: impl FnOnce(&mut Peer, &mut PeerOutbox<'_, T>) -> R,
+        call: impl FnOnce(&mut Peer, &mut PeerContext<'_, T>) -> R,
     ) -> Option<R> {
-        let peer = self.slots.get_mut(slot)?.as_mut()?;
-        Some(call(peer, &mut PeerOutbox { slot, by_index: &mut self.by_index, network }))
+        let Self { slots, private, indices, limiter, by_index, .. } = self;
+        let mut context = PeerContext { slot, private, indices, limiter, by_index, network };
+        Some(call(slots.get_mut(slot)?.as_mut()?, &mut context))
     }
 
     fn find_or_add(&mut self, key: Key) -> Slot {
         if let Some(slot) = self.by_key.get(&key) {
             return *slot;
         }
-        let (indices, limiter) = (self.indices.clone(), Arc::clone(&self.limiter));
-        let protocol = Tunn::new(self.private.clone(), key.into(), None, None, indices, limiter);
-        let peer = Some(Box::new(Peer::new(key, protocol)));
+        let peer = Some(Peer::new(key));
         let slot = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
         match self.slots.get_mut(slot) {
             Some(free) => *free = peer,
@@ -253,11 +255,20 @@ impl Peers {
     }
 
     fn peer_mut(&mut self, slot: Slot) -> Option<&mut Peer> {
-        self.slots.get_mut(slot)?.as_deref_mut()
+        self.slots.get_mut(slot)?.as_mut()
     }
 }
 
-impl<T: Transmit> Outbox for PeerOutbox<'_, T> {
+impl<T: Transmit> Context for PeerContext<'_, T> {
+    fn new_protocol(&self, key: Key, keepalive: u16) -> Tunn {
+        let (indices, limiter) = (self.indices.clone(), Arc::clone(self.limiter));
+        Tunn::new(self.private.clone(), key.into(), None, Some(keepalive), indices, limiter)
+    }
+
+    fn default_source(&self, remote: SocketAddr) -> Option<IpAddr> {
+        self.network.default_source(remote)
+    }
+
     fn send(&mut self, message: WgKind, path: Path) -> u64 {
         let index = match &message {
             WgKind::HandshakeInit(initiation) => Some(initiation.sender_idx.get()),

@@ -37,6 +37,10 @@ pub(crate) struct Path {
 /// The destination for encrypted datagrams.
 pub(crate) trait Transmit {
     fn transmit(&mut self, datagram: &[u8], path: Path);
+
+    /// The source address that the routing table chooses for an IPv4 endpoint. In IPv6 this is always `None`, because
+    /// temporary addresses change that choice regularly.
+    fn default_source(&self, remote: SocketAddr) -> Option<IpAddr>;
 }
 
 /// An IPv4 socket, and an IPv6 socket on the same port unless the kernel lacks IPv6.
@@ -195,6 +199,13 @@ impl Sockets {
 }
 
 impl Transmit for Sockets {
+    fn default_source(&self, remote: SocketAddr) -> Option<IpAddr> {
+        // Connecting looks up the route, and sends nothing.
+        let probe = remote.is_ipv4().then(|| Socket::new(Domain::IPV4, Type::DGRAM, None))?.ok()?;
+        probe.connect(&remote.into()).ok()?;
+        Some(probe.local_addr().ok()?.as_socket()?.ip())
+    }
+
     /// Adds the datagram to the batch. Call [`Sockets::flush`] before waiting.
     fn transmit(&mut self, datagram: &[u8], path: Path) {
         if self.batch.path != Some(path) || datagram.len() > self.batch.segment_len {

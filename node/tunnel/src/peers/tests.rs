@@ -14,6 +14,10 @@ const RESPONSE_LEN: usize = 92;
 struct Sent(Vec<(Vec<u8>, Path)>);
 
 impl Transmit for Sent {
+    fn default_source(&self, _: SocketAddr) -> Option<IpAddr> {
+        None
+    }
+
     fn transmit(&mut self, datagram: &[u8], path: Path) {
         self.0.push((datagram.to_vec(), path));
     }
@@ -240,10 +244,10 @@ fn after_too_many_failed_handshakes_a_peer_needs_a_cookie() {
     assert_eq!(cookie.len(), COOKIE_LEN);
     a.receive(&cookie, endpoint(2));
     let state = a.peer();
-    a.peers.with_peer(0, &mut a.sent, |peer, outbox| {
-        peer.restore(&state, outbox);
-        peer.tick(outbox);
-        peer.tick(outbox);
+    a.peers.with_peer(0, &mut a.sent, |peer, context| {
+        peer.restore(&state, context);
+        peer.tick(context);
+        peer.tick(context);
     });
     b.receive(&a.take_sent()[0], endpoint(1));
     assert_eq!(b.take_sent()[0].len(), RESPONSE_LEN);

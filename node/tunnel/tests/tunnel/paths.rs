@@ -37,6 +37,17 @@ fn replies_come_from_the_dialled_address_until_it_is_removed() {
 }
 
 #[test]
+fn the_source_address_follows_a_new_route_immediately() {
+    let Some((_lab, [mut a, mut b])) = lab::hosts("new route") else { return };
+    let endpoint = b.v4();
+    connect(&mut a, &mut b, endpoint);
+    a.run("ip address add 192.0.2.101/24 dev eth0");
+    a.run("ip route add 192.0.2.2 dev eth0 src 192.0.2.101");
+    a.wait_for_reply(&b);
+    assert_eq!(b.peer(&a).endpoint, Some(([192, 0, 2, 101], a.setup.port).into()));
+}
+
+#[test]
 fn a_broadcast_handshake_finds_a_peer_on_the_same_network() {
     let Some((_lab, [mut a, mut b])) = lab::hosts("broadcast") else { return };
     a.run("ip route add default dev eth0");
