@@ -28,6 +28,9 @@ const MAX_PADDED_LEN: usize = 624;
 const RESTART_RETRY_TICKS: [u8; 3] = [2, 5, 10];
 /// The number of ticks for which a handshake response counts as a handshake in progress.
 const CONFIRMATION_TICKS: u8 = 4;
+/// gotatun keeps eight sessions in a ring, where unconfirmed sessions eventually overwrite the session that it sends
+/// with. After this many of them in a row, nothing is sent until a session is confirmed.
+const MAX_UNCONFIRMED_SESSIONS: u8 = 4;
 
 /// What a peer needs from the rest of the tunnel.
 pub(crate) trait Context {
@@ -55,10 +58,12 @@ pub(crate) struct Peer {
     received: u64,
     sent: u64,
     handshake_s: Option<u64>,
-    /// Whether a session was confirmed. gotatun would send with a first session that the initiator hasn't used yet.
+    /// Whether the current session is confirmed. gotatun would also send with a session that the initiator never got.
     has_session: bool,
     /// The index of the session in this host's latest handshake response, until the peer uses that session.
     unconfirmed: Option<u32>,
+    /// The number of handshake responses since a session was last confirmed.
+    unconfirmed_count: u8,
     /// The remaining ticks in which no handshake is started, because the peer is about to confirm a session.
     confirmation_ticks: u8,
     /// Whether anything has arrived since the latest handshake initiation.
@@ -82,6 +87,7 @@ impl Peer {
             handshake_s: None,
             has_session: false,
             unconfirmed: None,
+            unconfirmed_count: 0,
             confirmation_ticks: 0,
             is_answered: true,
             restart_ticks: None,
@@ -183,13 +189,16 @@ impl Peer {
         let is_confirmed = match &reply {
             Some(WgKind::HandshakeResp(response)) => {
                 self.unconfirmed = Some(response.sender_idx.get());
+                self.unconfirmed_count = self.unconfirmed_count.saturating_add(1);
+                self.has_session &= self.unconfirmed_count < MAX_UNCONFIRMED_SESSIONS;
                 self.confirmation_ticks = CONFIRMATION_TICKS;
                 false
             }
-            Some(_) => true,
-            None => {
-                self.unconfirmed.take_if(|index| Some(*index) == session).is_some()
-                    || !self.has_session
+            None if self.unconfirmed != session => !self.has_session,
+            _ => {
+                self.unconfirmed.take_if(|index| Some(*index) == session);
+                self.unconfirmed_count = 0;
+                true
             }
         };
         if let Some(reply) = reply {
@@ -208,6 +217,7 @@ impl Peer {
         self.confirmation_ticks = self.confirmation_ticks.saturating_sub(1);
         let Some(protocol) = &mut self.protocol else { return };
         match protocol.update_timers() {
+            Ok(Some(WgKind::Data(_))) if !self.has_session => self.initiate(false, context),
             Ok(Some(message)) => {
                 let is_retry = matches!(message, WgKind::HandshakeInit(_)) && !self.is_answered;
                 if is_retry && let Some(path) = &mut self.path {

@@ -219,6 +219,22 @@ fn a_lost_handshake_after_a_restart_is_repeated_within_two_ticks() {
 }
 
 #[test]
+fn handshakes_whose_responses_are_lost_leave_no_useless_session_in_use() {
+    let (mut a, mut b) = connected();
+    for _ in 0..10 {
+        a.restart();
+        b.receive(&a.take_sent()[0], endpoint(1));
+        b.take_sent();
+    }
+    b.send(&packet(2, 1, 7));
+    for _ in 0..4 {
+        b.peers.tick(&mut b.sent);
+    }
+    exchange(&mut a, &mut b);
+    assert_eq!(a.delivered, [packet(2, 1, 7)]);
+}
+
+#[test]
 fn repeated_handshakes_keep_a_bounded_number_of_sessions() {
     let (mut a, mut b) = connected();
     for _ in 0..30 {
