@@ -290,6 +290,12 @@ pub fn benchmarks(shell: &Shell) {
     }
 }
 
+/// Installs what `bench encryption` needs, and returns the path of wireguard-go.
+pub fn encryption_benchmark(shell: &Shell) -> Result<PathBuf> {
+    require(shell, &[("ethtool", "ethtool")])?;
+    debian_root::wireguard_go(shell)
+}
+
 /// Installs the container engines. The error lists missing tools and the command to install them.
 ///
 /// Under systemd these packages start daemons, and dockerd changes the firewall. On such machines they are

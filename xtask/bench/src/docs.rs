@@ -35,7 +35,7 @@ const PAGES: [&str; 3] =
 /// the directory with the release builds of the programs.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
-const BENCHMARKS: [Benchmark; 16] = [
+const BENCHMARKS: [Benchmark; 17] = [
     (
         "cluster",
         "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
@@ -47,6 +47,7 @@ const BENCHMARKS: [Benchmark; 16] = [
         results::cluster,
     ),
     ("dataplane", "xtask bench dataplane --json --swarm --programs DIR", results::lines),
+    ("encryption", "xtask bench encryption --json --programs DIR", results::lines),
     ("engines", "xtask bench engines --json --programs DIR", results::lines),
     ("bridge", "xtask bench bridge --json --rounds 30 --programs DIR", results::lines),
     ("idle", "xtask bench idle --json --programs DIR", results::lines),

@@ -12,6 +12,7 @@ mod dataplane;
 mod discovery;
 mod dns;
 mod docs;
+mod encryption;
 mod engines;
 mod figure;
 mod idle;
@@ -50,6 +51,7 @@ Examples:
   cargo xtask bench dns
   cargo xtask bench dns --rounds 0 --changes 200
   cargo xtask bench docs --only cluster,dns
+  cargo xtask bench encryption
   cargo xtask bench engines
   cargo xtask bench idle
   cargo xtask bench policies
@@ -102,6 +104,9 @@ enum Benchmark {
     /// Run all benchmarks, and regenerate the tables in the README and the manual
     #[command(after_help = EXAMPLES)]
     Docs(docs::Options),
+    /// Compare container traffic through the userspace tunnel with wireguard-go: CPU time, throughput, latency, memory
+    #[command(after_help = EXAMPLES)]
+    Encryption(encryption::Options),
     /// Measure how soon new Docker containers are resolvable and reachable, compared with Swarm
     #[command(after_help = EXAMPLES)]
     Engines(engines::Options),
@@ -136,6 +141,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Discovery(options)) => engines::run(options, discovery::measure),
         Some(Benchmark::Dns(options)) => dns::run(options),
         Some(Benchmark::Docs(options)) => docs::run(options),
+        Some(Benchmark::Encryption(options)) => encryption::run(options),
         Some(Benchmark::Engines(options)) => engines::run(options, engines::measure),
         Some(Benchmark::Idle(options)) => idle::run(options),
         Some(Benchmark::Policies(options)) => policies::run(options),
@@ -150,6 +156,7 @@ fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "discovery", discovery::ABOUT);
             println!("{:<10} {}", "dns", dns::ABOUT);
             println!("{:<10} {}", "docs", docs::ABOUT);
+            println!("{:<10} {}", "encryption", encryption::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);
             println!("{:<10} {}", "idle", idle::ABOUT);
             println!("{:<10} {}", "policies", policies::ABOUT);

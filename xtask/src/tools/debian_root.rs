@@ -93,6 +93,15 @@ pub(crate) fn arm64(shell: &Shell) -> Result<PathBuf> {
     bootstrap(shell, "arm64", ARM64_PACKAGES, &tool, "trixie", None)
 }
 
+/// Returns Debian 14's wireguard-go, because that of Debian 12 has no offloads. The program is only unpacked.
+pub(super) fn wireguard_go(shell: &Shell) -> Result<PathBuf> {
+    // The package index of Debian 14 expires after a week, but its signature is still checked.
+    let keep_index = "--aptopt=Acquire::Check-Valid-Until false";
+    let tool = ["mmdebstrap", "--mode=root", "--variant=extract", keep_index];
+    let folder = bootstrap(shell, "wireguard-go", "wireguard-go", &tool, "forky", None)?;
+    Ok(folder.join("usr/bin/wireguard-go"))
+}
+
 fn bootstrap(
     shell: &Shell,
     name: &str,
@@ -108,8 +117,8 @@ fn bootstrap(
     if fs::read_to_string(&record).is_ok_and(|installed| installed == packages) {
         return Ok(folder);
     }
-    println!(
-        "making the files of a newer Debian in {}, once: 700 MB, a minute or two",
+    eprintln!(
+        "making the files of a newer Debian in {}, once: up to 700 MB, a minute or two",
         folder.display()
     );
     try_install(shell, &TOOLS);
