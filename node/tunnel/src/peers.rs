@@ -93,7 +93,7 @@ impl Peers {
 
     pub(crate) fn states(&self) -> Vec<control::Peer> {
         let peers = self.by_key.values().filter_map(|slot| self.slots.get(*slot)?.as_ref());
-        peers.map(|peer| peer.state()).collect()
+        peers.map(Peer::state).collect()
     }
 
     /// Adds a peer of the previous process, and starts a handshake if it has an endpoint.

@@ -22,7 +22,7 @@ pub(crate) enum Level {
     None,
     /// TCP directly on the link, which every supported kernel offers.
     Tcp,
-    /// The datagrams of one UDP flow, including VXLAN. Requires Linux 6.2.
+    /// The datagrams of one UDP flow, including VXLAN. Requires Linux 6.2, but see `support`.
     Udp,
     /// TCP inside VXLAN. Requires Linux 6.17.
     Tunnel,

@@ -1,4 +1,6 @@
-//! Bulk traffic arrives intact, directly on the link and inside VXLAN. `$NETNODE_TUNNEL_OFFLOADS` tests fewer offloads.
+//! Bulk traffic arrives intact, directly on the link and inside VXLAN.
+//!
+//! To test with fewer offloads, set `$NETNODE_TUNNEL_OFFLOADS`.
 
 use std::{
     io::{Read, Write},

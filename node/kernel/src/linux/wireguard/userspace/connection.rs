@@ -30,11 +30,14 @@ use super::program::Program;
 /// Timeouts count waits of this length instead of elapsed time, so that a pause of the whole machine doesn't make the
 /// tunnel look hung.
 const WAIT: Duration = Duration::from_millis(100);
-/// The number of waits after which a stopped or sleeping process counts as hung.
-const RESPONSE_WAITS: u32 = 20;
+/// The number of waits after which a stopped or sleeping process counts as hung. A request wakes a working process
+/// immediately.
+const RESPONSE_WAITS: u32 = 3;
 /// The number of waits for a process that is starting, or is waiting for the CPU or the disk. Replacing such a process
 /// would only add to the load.
 const BUSY_WAITS: u32 = 200;
+/// How long connecting or sending may block. Only [`Request::Start`] can exceed the socket's buffer.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a killed process may take to release the TUN device and the port, in milliseconds.
 const EXIT_TIMEOUT_MS: u16 = 5_000;
 /// The stack size of the thread that reaps a process, in bytes.
@@ -92,7 +95,7 @@ impl Connection {
         }
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         // This timeout also applies to connecting, which waits while the listener's queue is full.
-        socket.set_write_timeout(Some(WAIT * RESPONSE_WAITS))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         socket.connect(&SockAddr::unix(format!("\0{name}"))?)?;
         let peer = getsockopt(&socket, PeerCredentials)?;
         if peer.uid() != 0 && peer.uid() != geteuid().as_raw() {
@@ -103,7 +106,7 @@ impl Connection {
 
     fn new(stream: UnixStream, name: String, pid: Option<Pid>) -> io::Result<Self> {
         stream.set_read_timeout(Some(WAIT))?;
-        stream.set_write_timeout(Some(WAIT * RESPONSE_WAITS))?;
+        stream.set_write_timeout(Some(SEND_TIMEOUT))?;
         let process = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
         Ok(Self { stream: BufReader::new(stream), name, process, pid, health: Health::Working })
     }
@@ -167,9 +170,9 @@ impl Connection {
     fn receive(&mut self, waits: u32) -> io::Result<Response> {
         let mut line = Vec::new();
         let mut limited = (&mut self.stream).take(MAX_MESSAGE_BYTES as u64);
-        for count in 0..BUSY_WAITS {
+        for count in 1..=BUSY_WAITS {
             // Check before the wait, because a process that has just responded is asleep again.
-            let is_last = count >= waits && !self.pid.is_some_and(is_busy);
+            let is_last = count >= waits && self.pid.is_some_and(is_idle);
             match limited.read_until(b'\n', &mut line) {
                 Ok(_) if line.ends_with(b"\n") => return decode(&line),
                 Ok(_) => return Err(Errno::ECONNRESET.into()),
@@ -184,8 +187,8 @@ impl Connection {
     }
 }
 
-/// Whether a process is runnable, or is waiting for the disk.
-fn is_busy(pid: Pid) -> bool {
+/// Whether a process is known to be asleep or stopped, instead of waiting for the CPU or the disk.
+fn is_idle(pid: Pid) -> bool {
     let status = fs::read_to_string(format!("/proc/{}/status", pid.as_raw_nonzero()));
-    status.is_ok_and(|status| status.contains("State:\tR") || status.contains("State:\tD"))
+    status.is_ok_and(|status| !status.contains("State:\tR") && !status.contains("State:\tD"))
 }
