@@ -79,7 +79,7 @@ pub(crate) fn bind(listen: SocketAddr, limits: &Limits) -> Result<Sockets, BindE
     let mut tries = if listen.port() == 0 { PORT_TRIES } else { 1 };
     loop {
         tries -= 1;
-        match bind_pair(listen, Ipv4::Accepted, limits) {
+        match bind_pair(listen, Binding::Usual, limits) {
             // The port chosen for TCP may be taken for UDP: try another.
             Err(BindError::InUse { .. }) if tries > 0 => {}
             result => return result,
@@ -89,24 +89,32 @@ pub(crate) fn bind(listen: SocketAddr, limits: &Limits) -> Result<Sockets, BindE
 
 /// Binds both sockets to `[::]:port` for IPv6 only, so that they can share the port with a pair of IPv4 sockets.
 pub(crate) fn bind_ipv6(port: u16, limits: &Limits) -> Result<Sockets, BindError> {
-    bind_pair((Ipv6Addr::UNSPECIFIED, port).into(), Ipv4::Excluded, limits)
+    bind_pair((Ipv6Addr::UNSPECIFIED, port).into(), Binding::Ipv6Only, limits)
 }
 
-/// Whether an IPv6 socket also serves IPv4.
+/// Binds both sockets to an IPv4 address that the host need not have yet.
+pub(crate) fn bind_unassigned(listen: SocketAddr, limits: &Limits) -> Result<Sockets, BindError> {
+    bind_pair(listen, Binding::Unassigned, limits)
+}
+
+/// How a socket is bound.
 #[derive(Clone, Copy)]
-enum Ipv4 {
-    Accepted,
-    Excluded,
+enum Binding {
+    /// An IPv6 socket also serves IPv4.
+    Usual,
+    Ipv6Only,
+    /// No interface needs to have the IPv4 address.
+    Unassigned,
 }
 
-fn bind_pair(listen: SocketAddr, ipv4: Ipv4, limits: &Limits) -> Result<Sockets, BindError> {
-    let (tcp, local) = bind_tcp(listen, ipv4).map_err(|e| BindError::new(listen, "TCP", e))?;
-    let udp = bind_udp(local, ipv4, limits).map_err(|e| BindError::new(local, "UDP", e))?;
+fn bind_pair(listen: SocketAddr, binding: Binding, limits: &Limits) -> Result<Sockets, BindError> {
+    let (tcp, local) = bind_tcp(listen, binding).map_err(|e| BindError::new(listen, "TCP", e))?;
+    let udp = bind_udp(local, binding, limits).map_err(|e| BindError::new(local, "UDP", e))?;
     Ok(Sockets { udp, tcp, local })
 }
 
-fn bind_tcp(address: SocketAddr, ipv4: Ipv4) -> io::Result<(TcpListener, SocketAddr)> {
-    let socket = open(address, ipv4, Type::STREAM, Protocol::TCP)?;
+fn bind_tcp(address: SocketAddr, binding: Binding) -> io::Result<(TcpListener, SocketAddr)> {
+    let socket = open(address, binding, Type::STREAM, Protocol::TCP)?;
     // Lets a restarted process bind while connections of the previous one linger in TIME_WAIT.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
@@ -116,8 +124,8 @@ fn bind_tcp(address: SocketAddr, ipv4: Ipv4) -> io::Result<(TcpListener, SocketA
     Ok((listener, local))
 }
 
-fn bind_udp(address: SocketAddr, ipv4: Ipv4, limits: &Limits) -> io::Result<UdpSocket> {
-    let socket = open(address, ipv4, Type::DGRAM, Protocol::UDP)?;
+fn bind_udp(address: SocketAddr, binding: Binding, limits: &Limits) -> io::Result<UdpSocket> {
+    let socket = open(address, binding, Type::DGRAM, Protocol::UDP)?;
     set_buffer_sizes(&socket, limits);
     // Allow broadcasts, with which an isolated node searches its subnet for peers. Ignore a failure, because the node
     // can run without them.
@@ -126,12 +134,21 @@ fn bind_udp(address: SocketAddr, ipv4: Ipv4, limits: &Limits) -> io::Result<UdpS
     UdpSocket::from_std(socket.into())
 }
 
-fn open(address: SocketAddr, ipv4: Ipv4, kind: Type, protocol: Protocol) -> io::Result<Socket> {
+fn open(
+    address: SocketAddr,
+    binding: Binding,
+    kind: Type,
+    protocol: Protocol,
+) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     socket.set_nonblocking(true)?;
     if address.is_ipv6() {
         // If the system doesn't let a socket on `[::]` accept IPv4, the socket serves only IPv6.
-        let _ = socket.set_only_v6(matches!(ipv4, Ipv4::Excluded));
+        let _ = socket.set_only_v6(matches!(binding, Binding::Ipv6Only));
+    }
+    #[cfg(target_os = "linux")]
+    if matches!(binding, Binding::Unassigned) {
+        socket.set_freebind_v4(true)?;
     }
     Ok(socket)
 }
@@ -191,7 +208,7 @@ mod tests {
     use super::*;
 
     async fn dialled_from(local: &str) -> SocketAddr {
-        let (listener, there) = bind_tcp(([127, 0, 1, 77], 0).into(), Ipv4::Accepted).unwrap();
+        let (listener, there) = bind_tcp(([127, 0, 1, 77], 0).into(), Binding::Usual).unwrap();
         let (dialled, accepted) =
             tokio::join!(dial(local.parse().unwrap(), there), listener.accept());
         dialled.unwrap();

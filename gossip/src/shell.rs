@@ -29,7 +29,7 @@ use crate::{
     limits::Limits,
     peers::Peers,
     stats::Counters,
-    stop::{Stop, Tasks},
+    stop::{Stop, Tasks, lock},
     udp::Packet,
 };
 
@@ -43,7 +43,10 @@ pub(crate) struct Shell {
     /// the tasks have ended.
     pub(crate) udp: Weak<UdpSocket>,
     /// The additional sockets of [`Transport::listen_on_ipv6`](crate::Transport::listen_on_ipv6).
-    pub(crate) ipv6: Mutex<Option<Ipv6Sockets>>,
+    pub(crate) ipv6: Mutex<Option<ExtraSockets>>,
+    /// The additional sockets of [`Transport::listen_in_subnet`](crate::Transport::listen_in_subnet), and the subnet's
+    /// prefix length.
+    pub(crate) subnet: Mutex<Option<(ExtraSockets, u8)>>,
     pub(crate) packets: mpsc::WeakSender<Packet>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) peers: Peers,
@@ -62,7 +65,8 @@ pub(crate) struct Shell {
 }
 
 /// A handle to a pair of sockets that a task owns. Dropping the handle ends that task.
-pub(crate) struct Ipv6Sockets {
+pub(crate) struct ExtraSockets {
+    pub(crate) local: SocketAddr,
     pub(crate) udp: Weak<UdpSocket>,
     pub(crate) _open: oneshot::Sender<()>,
 }
@@ -77,6 +81,7 @@ impl Shell {
             local: listen,
             udp,
             ipv6: Mutex::default(),
+            subnet: Mutex::default(),
             packets: channels.packets.downgrade(),
             counters: Arc::new(Counters::default()),
             peers: Peers::new(limits.clone()),
@@ -90,6 +95,20 @@ impl Shell {
             #[cfg(feature = "testing")]
             memory: None,
         }
+    }
+
+    /// The address and the UDP socket from which to send to `to`. The socket is gone after a shutdown.
+    pub(crate) fn source(&self, to: SocketAddr) -> (SocketAddr, Option<Arc<UdpSocket>>) {
+        let handle = |sockets: &ExtraSockets| (sockets.local, sockets.udp.upgrade());
+        let extra = match to {
+            SocketAddr::V6(_) => lock(&self.ipv6).as_ref().map(handle),
+            SocketAddr::V4(to) => lock(&self.subnet).as_ref().and_then(|(sockets, prefix_len)| {
+                let SocketAddr::V4(local) = sockets.local else { return None };
+                let shared_bits = (local.ip().to_bits() ^ to.ip().to_bits()).leading_zeros();
+                (shared_bits >= u32::from(*prefix_len)).then(|| handle(sockets))
+            }),
+        };
+        extra.unwrap_or_else(|| (self.local, self.udp.upgrade()))
     }
 
     /// A receiver of the stop signal.

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 
 use crate::{
     accept,
-    bind::{self, BindError},
+    bind::{self, BindError, Sockets},
     config::Config,
     incoming::{Inbox, channels},
     peers::SendError,
-    shell::{Ipv6Sockets, Shell},
+    shell::{ExtraSockets, Shell},
     stats::Stats,
     stop::lock,
     stream, udp,
@@ -71,29 +71,45 @@ impl Transport {
     }
 
     /// Opens a second pair of sockets at `[::]`, on the same port. Does nothing if the transport already has IPv6
-    /// sockets, or has shut down.
+    /// sockets.
     #[doc(hidden)]
     pub fn listen_on_ipv6(&self) -> Result<(), BindError> {
         let shell = &self.running.0;
-        if self.listens_on_ipv6() || shell.udp.strong_count() == 0 {
-            return Ok(());
+        if !self.listens_on_ipv6() {
+            *lock(&shell.ipv6) = self.serve(bind::bind_ipv6(shell.local.port(), &shell.limits)?);
         }
-        let Some((packets, owner)) = shell.packets.upgrade().zip(shell.owner.upgrade()) else {
-            return Ok(());
-        };
-        let sockets = bind::bind_ipv6(shell.local.port(), &shell.limits)?;
-        let udp = Arc::new(sockets.udp);
-        let (open, closed) = oneshot::channel();
-        *lock(&shell.ipv6) = Some(Ipv6Sockets { udp: Arc::downgrade(&udp), _open: open });
+        Ok(())
+    }
+
+    /// Makes a transport that is bound to one address also listen at `address`, on the same port, and send from there to
+    /// the subnet of `address`. The host need not have that address yet. Replaces the sockets of an earlier call.
+    #[doc(hidden)]
+    pub fn listen_in_subnet(&self, address: Ipv4Addr, prefix_len: u8) -> Result<(), BindError> {
+        let shell = &self.running.0;
+        let local = SocketAddr::from((address, shell.local.port()));
+        if !shell.local.ip().is_unspecified() && shell.source(local).0 != local {
+            let sockets = self.serve(bind::bind_unassigned(local, &shell.limits)?);
+            *lock(&shell.subnet) = sockets.map(|sockets| (sockets, prefix_len));
+        }
+        Ok(())
+    }
+
+    /// Starts to receive on additional sockets. Closes them and returns `None` if the transport has shut down.
+    fn serve(&self, Sockets { udp, tcp, local }: Sockets) -> Option<ExtraSockets> {
+        let shell = &self.running.0;
+        shell.udp.upgrade()?;
+        let (packets, owner) = shell.packets.upgrade().zip(shell.owner.upgrade())?;
+        let (udp, (open, closed)) = (Arc::new(udp), oneshot::channel());
+        let sockets = ExtraSockets { local, udp: Arc::downgrade(&udp), _open: open };
         let receive = udp::receive(udp, packets, Arc::clone(&shell.counters), shell.stop());
-        let accept = accept::accept(Arc::clone(shell), sockets.tcp, owner);
+        let accept = accept::accept(Arc::clone(shell), tcp, owner);
         shell.tasks.spawn(async move {
             tokio::select! {
                 _ = closed => {}
                 _ = async { tokio::join!(receive, accept) } => {}
             }
         });
-        Ok(())
+        Some(sockets)
     }
 
     /// Closes the sockets of [`Transport::listen_on_ipv6`] in the background. Established streams stay open.
@@ -120,10 +136,8 @@ impl Transport {
         if let Some(network) = &shell.memory {
             return network.send_packet(&shell.origin(), to, bytes.to_vec());
         }
-        let ipv6 = || lock(&shell.ipv6).as_ref()?.udp.upgrade();
-        // The sockets are gone after a shutdown.
-        if let Some(udp) = to.is_ipv6().then(ipv6).flatten().or_else(|| shell.udp.upgrade()) {
-            udp::send(&udp, shell.local, to, bytes, &shell.counters);
+        if let (local, Some(udp)) = shell.source(to) {
+            udp::send(&udp, local, to, bytes, &shell.counters);
         }
     }
 

@@ -75,7 +75,8 @@ async fn open(
     to: NodeId,
     addr: SocketAddr,
 ) -> Result<(StreamReader, StreamWriter), HandshakeError> {
-    let mut stream = bind::dial(shell.local, addr).await?;
+    let (local, _) = shell.source(addr);
+    let mut stream = bind::dial(local, addr).await?;
     disable_nagle(&stream);
     let hello = Hello::member(shell.tag);
     let secured = initiate(&mut stream, &shell.keys, hello, None, Some(to)).await?;
