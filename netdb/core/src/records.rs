@@ -51,6 +51,8 @@ pub const TOKEN_TERMS: &str = "_token_terms";
 
 /// Table of [`VersionsRecord`]s.
 pub const VERSIONS: &str = "_versions";
+/// Table of [`VersionsRecord`]s by node ID. Unlike [`VERSIONS`], it is stored on disk, and written only during an upgrade.
+pub const UPGRADES: &str = "_upgrades";
 /// Table of [`AddressesRecord`]s.
 pub const ADDRESSES: &str = "_addresses";
 /// Table of the only [`ProtocolRecord`].
@@ -337,7 +339,7 @@ pub fn describe(table: &str, key: &[u8], value: &[u8]) -> Option<Vec<(&'static s
             let TokenTermRecord { from, until, .. } = decode(value).ok()?;
             Some(alloc::vec![("from", from.to_string()), ("until", until.to_string())])
         }
-        VERSIONS => {
+        VERSIONS | UPGRADES => {
             let record: VersionsRecord = decode(value).ok()?;
             Some(alloc::vec![("newest", record.newest.to_string())])
         }

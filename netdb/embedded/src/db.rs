@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     panic::AssertUnwindSafe,
     path::PathBuf,
     sync::{Arc, atomic::AtomicU64},
@@ -21,6 +21,7 @@ use netdb_core::{
     },
     view::{Filter, Row},
 };
+use netdb_gossip::BindError;
 use netdb_gossip_core::{
     identity::{ClusterId, Identity, Name, NodeId},
     packet::LAST_VERSION,
@@ -228,6 +229,17 @@ impl NetDb {
         Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
     }
 
+    /// If this node listens on one address, makes it also listen at `address`, and send from there to the subnet of
+    /// `address`. The host need not have that address yet.
+    #[doc(hidden)]
+    pub async fn listen_in_subnet(
+        &self,
+        address: Ipv4Addr,
+        prefix_len: u8,
+    ) -> Result<Result<(), BindError>, Stopped> {
+        self.call(move |driver| driver.transport.listen_in_subnet(address, prefix_len)).await
+    }
+
     /// Sends an announcement of this node to the address `at`, in search of a member that is reachable there although
     /// it advertises a different address. A response restores contact with that member.
     #[doc(hidden)]
@@ -235,6 +247,21 @@ impl NetDb {
         self.call(move |driver| {
             let now = driver.now();
             driver.node.search(now, at);
+        })
+        .await
+    }
+
+    /// Like [`NetDb::search`], but also sends the row of `table` in the cluster network whose key is this node's ID.
+    #[doc(hidden)]
+    pub async fn search_with_row(
+        &self,
+        at: SocketAddr,
+        table: &'static str,
+    ) -> Result<(), Stopped> {
+        self.call(move |driver| {
+            let now = driver.now();
+            driver.node.search(now, at);
+            driver.node.present_row(now, at, table);
         })
         .await
     }

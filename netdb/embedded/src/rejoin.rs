@@ -9,6 +9,7 @@ use netdb_core::node::Node;
 use netdb_gossip_core::{identity::NodeId, token::Token};
 
 use crate::{
+    address,
     clock::wall,
     db::NetDb,
     join::{JoinError, ask, request_from_application},
@@ -76,8 +77,10 @@ impl Rejoiner {
     pub async fn join(&self, peers: &[SocketAddr]) -> Result<NodeId, RejoinError> {
         let (db, address) = (&self.db, self.db.info().await?.node.member.addr);
         let is_own = |peer: &SocketAddr| {
-            let is_here = peer.ip().is_loopback() && db.local_addr().ip().is_unspecified();
-            *peer == address || (is_here && peer.port() == db.local_addr().port())
+            let (listen, at) = (db.local_addr(), peer.ip());
+            let is_local = at.is_loopback() || address::source(*peer) == Some(at);
+            let is_heard = at == listen.ip() || (is_local && listen.ip().is_unspecified());
+            *peer == address || (is_heard && peer.port() == listen.port())
         };
         let others: Vec<SocketAddr> = peers.iter().copied().filter(|peer| !is_own(peer)).collect();
         if others.is_empty() && !peers.is_empty() {

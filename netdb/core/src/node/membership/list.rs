@@ -23,7 +23,7 @@ impl Membership {
     }
 
     /// Like [`Self::states`], without members that have been down for longer than `purge_failed_after`.
-    pub(crate) fn recent_states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
+    fn recent_states(&self) -> impl Iterator<Item = (NodeId, MemberState)> {
         self.presences.iter().map(|(node, presence)| match presence.state() {
             MemberState::Failed if self.is_given_up(*node) => (*node, MemberState::Left),
             state => (*node, state),

@@ -113,6 +113,16 @@ impl Membership {
         self.admitted.iter().copied().filter(|node| !self.is_given_up(*node))
     }
 
+    /// The other members that run or may return. That includes expired members, but not those that an administrator has
+    /// declared lost.
+    pub(crate) fn may_return(&self) -> impl Iterator<Item = NodeId> {
+        self.admitted.iter().copied().filter(|node| match self.presences.state(*node) {
+            MemberState::Left => false,
+            MemberState::Failed if self.absences.lost.contains(node) => false,
+            _ => *node != self.id,
+        })
+    }
+
     /// Members that have been down for so long that their liveness state was discarded.
     pub(super) fn long_absent(&self) -> BTreeSet<NodeId> {
         let saved = self.saved_peers.iter().map(|peer| peer.id);

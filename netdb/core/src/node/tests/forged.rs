@@ -26,6 +26,7 @@ fn announce(net: &mut Net, to: usize, about: usize, generation: Generation, keyr
         entropy: Box::new(entropy(5)),
     };
     let mut other = Gossip::new(setup, now);
+    other.follow_version(now, net.node(to).protocol_version());
     other.set_identity(net.hosts[about].identity.clone());
     other.meet(now, &net.hosts[to].identity.public());
     other.contact(now, &[(*net.node(to).gossip().me(), Seen::Alive)]);

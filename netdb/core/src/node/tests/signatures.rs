@@ -2,7 +2,7 @@
 
 use alloc::{format, vec};
 
-use netdb_gossip_core::{codec, packet::OLDEST_VERSION};
+use netdb_gossip_core::{codec, packet::LAST_VERSION};
 
 use super::*;
 use crate::{
@@ -312,7 +312,7 @@ fn lowering_the_protocol_version_does_not_disable_signatures() {
     net.run(DELAY * 2);
     net.start(0);
     net.run(SECOND);
-    assert_eq!(net.node(0).protocol_version(), OLDEST_VERSION);
+    assert_eq!(net.node(0).protocol_version(), LAST_VERSION);
     net.until(SECOND * 10, Net::agree);
     assert_eq!(forgers(&net, 1), []);
 }

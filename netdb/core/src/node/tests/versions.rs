@@ -91,6 +91,35 @@ fn a_protocol_upgrade_does_not_wait_for_a_node_marked_as_lost() {
     assert_eq!(agreed(&net), [NEXT_VERSION; 2]);
 }
 
+/// Stops a host, and restarts the others, so that nobody has its `Owner` rows.
+fn forget(net: &mut Net, absent: usize) {
+    let count = net.hosts.len();
+    (0..count).for_each(|index| net.hosts[index].node = None);
+    (0..count).filter(|index| *index != absent).for_each(|index| net.start(index));
+}
+
+#[test]
+fn a_protocol_upgrade_waits_for_an_absent_node_with_an_old_release_until_it_is_finished_by_hand() {
+    let mut net = upgradable(3);
+    // The node has been downgraded, so its stored row is outdated.
+    reinstall(&mut net, 2, LAST_VERSION);
+    net.run(MINUTE * 2);
+    forget(&mut net, 2);
+    net.run(UPGRADE_SETTLE * 3);
+    assert_eq!(agreed(&net), [LAST_VERSION; 2]);
+    assert_eq!(versions(&net, 0).behind, [(net.id(2), OLDEST_VERSION)]);
+    assert_eq!(net.call(0, Node::finish_upgrade), Ok(NEXT_VERSION));
+}
+
+#[test]
+fn a_protocol_upgrade_does_not_wait_for_an_absent_node_that_was_upgraded() {
+    let mut net = upgradable(3);
+    net.run(MINUTE);
+    forget(&mut net, 2);
+    net.run(UPGRADE_SETTLE * 2);
+    assert_eq!(agreed(&net), [NEXT_VERSION; 2]);
+}
+
 #[test]
 fn a_host_that_missed_the_upgrade_is_excluded_until_it_is_upgraded() {
     let mut net = upgradable(4);
@@ -198,7 +227,7 @@ fn a_member_that_uses_an_unsupported_version_is_reported_with_it_until_it_is_upg
     }
     assert_eq!(
         (versions(&net, 0).agreed, versions(&net, 0).behind),
-        (OLDEST_VERSION, vec![(old, 2)])
+        (LAST_VERSION, vec![(old, 2)])
     );
     net.start(1);
     net.until(MINUTE, all_alive);
