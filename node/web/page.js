@@ -234,8 +234,7 @@ function titled(problem) {
   const names = namesOf(problem.hosts);
   const hosts = !names.length ? 'another host' : names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
   const isDown = problem.cause === 'down';
-  const form = problem.is_unencrypted ? 'Container traffic from % is not encrypted'
-    : isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'There is a problem on %';
+  const form = isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'There is a problem on %';
   const lost = count(sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0), 'container');
   const what = `${lost} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode is running.`;
   const title = capital(form.replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts));
@@ -276,20 +275,17 @@ function headline(tone, sign, text) {
 
 function showVerdict() {
   const all = problems();
-  const [faults, warnings] = [all.filter((it) => it.is_fault), all.filter((it) => !it.is_fault && !it.is_unencrypted)];
-  const unencrypted = all.find((it) => it.is_unencrypted);
+  const [faults, warnings] = [all.filter((it) => it.is_fault), all.filter((it) => !it.is_fault)];
   const isUnsure = cluster.hosts.some(isSilent);
   const others = faults.slice(1).filter((it) => !it.isEffect).length;
   if (faults.length) headline('bad', '✕', faults[0].title + (others ? `, and ${count(others, 'more problem')}` : ''));
   else if (isUnsure) headline('doubtful', '?', warnings.at(-1).title);
   else if (cluster.is_examining) headline('waiting', '…', 'Checking the hosts');
-  else if (unencrypted) headline('doubtful', '!', 'No faults, but container traffic is not encrypted');
   else headline('good', '✓', 'All is well');
   const figures = [[cluster.hosts.length, 'host'], [sum(cluster.hosts, (host) => host.containers.length), 'container'], [cluster.services.length, 'service']];
   const isOpen = byId('problems').querySelector('details')?.open;
   show('problems',
     faults.map((fault, place) => problemBlock(fault, place === 0)),
-    unencrypted && problemBlock(unencrypted),
     faint(`${figures.map((figure) => count(...figure)).join(' · ')} · seen from ${hostOf(cluster.host).name}`),
     warnings.length > 0 && make('details', { open: isOpen && 'open' },
       make('summary', {}, `${count(warnings.length, 'warning')}: ${warnings[0].title}${warnings.length > 1 ? ' …' : ''}`), warnings.map((it) => problemBlock(it))));

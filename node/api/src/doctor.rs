@@ -169,17 +169,9 @@ impl Finding {
         self.remedy().map_or_else(|| self.what.clone(), |remedy| format!("{}; {remedy}", self.what))
     }
 
-    /// Whether this is the note that container traffic crosses a public network without encryption. Show that note
-    /// prominently, although it is not a fault.
-    pub fn is_unencrypted_traffic(&self) -> bool {
-        let is_note = !self.is_fault && self.cause == Cause::Setting;
-        is_note && self.command.as_deref() == Some(WIREGUARD_ON)
-    }
-
-    /// Tells the user to run the command, and where. Returns `None` if there is no command, or if the description lists
-    /// it as one of several steps.
+    /// Tells the user to run the command, and where. Returns `None` if there is no command.
     pub fn remedy(&self) -> Option<String> {
-        let command = self.command.as_deref().filter(|_| !self.is_unencrypted_traffic())?;
+        let command = self.command.as_deref()?;
         let place = match self.place {
             None | Some(Place::Here) => "",
             Some(Place::There) => "on that host, ",

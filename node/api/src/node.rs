@@ -18,7 +18,7 @@ pub struct Status {
     pub name: String,
     /// The cluster ID, in hexadecimal.
     pub cluster: String,
-    /// The address that this host advertises to other hosts.
+    /// The address at which other hosts reach this host, outside WireGuard.
     pub address: String,
     /// This host's generation, which increases each time netnode starts.
     pub generation: u64,
@@ -39,6 +39,9 @@ pub struct Status {
     /// The status of the cluster's protocol version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrade: Option<super::upgrade::Upgrade>,
+    /// Whether container traffic is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<super::wireguard::Encryption>,
 }
 
 /// A host in the cluster.
@@ -48,9 +51,9 @@ pub struct Member {
     pub id: String,
     /// The name of the host, if known.
     pub name: Option<String>,
-    /// The address that the host advertises.
+    /// The address at which other hosts reach the host, outside WireGuard.
     pub address: String,
-    /// The address used to reach the host, if it is one of the host's additional addresses.
+    /// The address used to reach the host, if it is inside WireGuard or is one of the host's additional addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
     /// Whether the host is reached directly or through a relay. Set only if the cluster uses WireGuard.

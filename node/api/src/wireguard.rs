@@ -22,6 +22,21 @@ pub struct WireGuard {
     /// The MTU of this host's WireGuard interface in bytes, if the interface exists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
+    /// Whether this host runs WireGuard in the process `netnode-tunnel`, because its kernel lacks the module.
+    #[serde(default)]
+    pub is_userspace: bool,
+    /// The ports of this host, other than netnode's, that other hosts can reach through WireGuard, such as `22/tcp`.
+    #[serde(default)]
+    pub open_ports: Vec<String>,
+}
+
+/// Whether a host encrypts its container traffic to other hosts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Encryption {
+    /// Whether WireGuard encrypts the traffic to all other hosts.
+    pub is_complete: bool,
+    /// The state in words, with the reason for any clear text. It starts with `on`, `partial` or `off`.
+    pub summary: String,
 }
 
 impl WireGuard {
@@ -54,6 +69,12 @@ pub struct WireGuardHost {
     pub is_up: bool,
     /// The host's progress in switching to WireGuard.
     pub stage: Stage,
+    /// Whether container traffic between this host and that host is still in clear text, although WireGuard is on.
+    #[serde(default)]
+    pub is_unencrypted: bool,
+    /// The host's address inside the tunnel, if it has a WireGuard interface.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
     /// The UDP port of the host's WireGuard interface, if the interface exists.
     pub port: Option<u16>,
     /// Whether the host is likely to be reachable without NAT traversal. Public hosts are preferred as relays.
@@ -77,7 +98,7 @@ pub enum Stage {
     Off,
     /// The host has a WireGuard interface but does not use it.
     Ready,
-    /// The host uses WireGuard for the peers that are reachable through it.
+    /// The host uses WireGuard, but keeps its old path to the peers with which WireGuard has never worked.
     Both,
     /// The host uses only WireGuard to reach other hosts.
     On,

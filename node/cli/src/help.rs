@@ -375,21 +375,18 @@ Examples:
 
 pub(crate) const WIREGUARD: &str = "\
 WireGuard encrypts all traffic between hosts and connects hosts that are behind
-NAT. Hosts connect directly if their routers allow it. Otherwise, another host
-relays the traffic.
+NAT. It is on by default. Hosts connect directly if their routers allow it.
+Otherwise, another host relays the traffic.
 
 The `on` and `off` commands check every host and then switch the running cluster
-without interrupting container connections. To enable WireGuard in a new
-cluster, use `netnode init --wireguard`.
+without interrupting container connections. After `off`, container traffic is in
+clear text, and no upgrade turns WireGuard on again.
 
 Each host goes through four stages:
   off    WireGuard is disabled
   ready  The WireGuard interface exists but is not used yet
-  both   WireGuard is used for the hosts that it can reach
+  both   WireGuard is used, except with hosts that it has never reached
   on     WireGuard is used for all hosts
-
-When WireGuard is on, `netdbctl hosts` shows each host's WireGuard address,
-which is in 244.0.0.0/7.
 
 Examples:
   netdbctl wireguard status
@@ -402,7 +399,7 @@ When every host has run the new release for ten minutes, the cluster switches to
 the new protocol version. Until then, you can downgrade any host. After the
 switch, hosts that run the old release are excluded and cannot join.
 
-The cluster waits up to one day for hosts that are down. Use `upgrade finish` to
+The cluster also waits for hosts that are down. Use `upgrade finish` to
 skip the wait. Those hosts are then excluded until you upgrade netnode on them.
 
 Examples:

@@ -41,7 +41,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         node: node.member.id.to_string(),
         name: node.name.to_string(),
         cluster: node.cluster.to_string(),
-        address: node.member.addr.to_string(),
+        address: control.wireguard.shown_address(&node.member).to_string(),
         generation: node.member.generation.0,
         uptime_ms: convert::millis(control.started.elapsed()),
         members,
@@ -51,6 +51,7 @@ pub(super) async fn status(State(control): State<Arc<Control>>) -> Result<Json<S
         clock_offset_us: node.clock_offset,
         warnings,
         upgrade: Some(upgrade),
+        encryption: Some(super::wireguard::encryption(&control.wireguard, &infos)),
     }))
 }
 
@@ -60,7 +61,11 @@ pub(super) async fn members(
     let this = control.db.id();
     let members = control.db.members().await?;
     let routes = control.db.routes().await?;
-    let route = |info: &MemberInfo| routes.get(&info.member.id).map(ToString::to_string);
+    let address = |info: &MemberInfo| control.wireguard.shown_address(&info.member);
+    let route = |info: &MemberInfo| {
+        let used = routes.get(&info.member.id).unwrap_or(&info.member.addr);
+        (*used != address(info)).then(|| used.to_string())
+    };
     let status = control.wireguard.status();
     let path = |info: &MemberInfo| super::wireguard::path_to(&status, info.member.id, &members);
     let absences = hosts::absences(&control, &members).await?;
@@ -71,6 +76,7 @@ pub(super) async fn members(
             Some((_, Absence::ShutDown(it))) => Some(it.at_us),
             _ => None,
         },
+        address: address(info).to_string(),
         route: route(info),
         way: path(info),
         ..convert::member(info, this)

@@ -1,7 +1,10 @@
 //! API handler for `netdbctl find`, which searches the cluster's hosts, networks, services and endpoints by
 //! name, ID, address or port.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use axum::{Json, extract::State};
 use netdb::MemberInfo;
@@ -55,7 +58,10 @@ pub(super) async fn find(
     let address = text.split('/').next().and_then(|address| address.parse().ok());
     let term = SearchTerm { text, address };
     let members = control.db.members().await?;
-    let mut found: Vec<Found> = members.iter().filter_map(|info| match_host(&term, info)).collect();
+    let mut found: Vec<Found> = members
+        .iter()
+        .filter_map(|info| match_host(&term, info, control.wireguard.shown_address(&info.member)))
+        .collect();
     let catalog = control.networks.catalog();
     found.extend(
         catalog.iter().filter_map(|(id, listed)| match_network(&term, &id.to_string(), listed)),
@@ -104,13 +110,13 @@ fn with_port(state: String, port: Option<impl std::fmt::Display>) -> String {
     }
 }
 
-fn match_host(term: &SearchTerm, info: &MemberInfo) -> Option<Found> {
-    let (id, at) = (info.member.id.to_string(), info.member.addr);
+fn match_host(term: &SearchTerm, info: &MemberInfo, at: SocketAddr) -> Option<Found> {
+    let id = info.member.id.to_string();
     let name = info.name.as_ref().map_or_else(|| id.clone(), ToString::to_string);
     let is_match = term.matches_name(&name)
         || term.matches_name(&format!("@{name}"))
         || term.matches_id(&id)
-        || term.matches_address([at.ip()]);
+        || term.matches_address([at.ip(), info.member.addr.ip()]);
     let state = convert::member_state(info.state).as_str().to_owned();
     let (kind, addresses) = (Kind::Host, vec![at.to_string()]);
     is_match.then_some(Found { kind, name, host: None, network: None, addresses, state })

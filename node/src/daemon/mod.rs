@@ -228,7 +228,8 @@ async fn start_components(
     namespaces::recover(state_dir).await;
     let wireguard = WireGuard::start(db, settings).await?;
     let founding = setup::load_founder_pools(settings)?;
-    let networks = Networks::start(db, founding, settings);
+    let policy = wireguard.policy.subscribe();
+    let networks = Networks::start(db, founding, settings, policy.clone());
     let networks = networks
         .await
         .map_err(|error| Failure::new(format!("failed to initialise networks: {error}")))?;
@@ -241,8 +242,8 @@ async fn start_components(
         |error| Failure::new(format!("failed to initialise the read-only Docker API: {error}"));
     let publisher =
         discovery::Publisher::restore(db, state_dir).await.map_err(discovery_failure)?;
-    let further = wireguard.further.clone();
-    let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, further).await;
+    wireguard.encrypt_pairs(&networks).await;
+    let endpoints = Endpoints::start(db, &networks, &services, &scopes, settings, policy).await;
     let endpoints = endpoints
         .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
     let inventory = docker.as_ref().map(|docker| docker.inventory.clone());

@@ -49,7 +49,7 @@ pub(crate) enum DesiredEncryption {
     /// No traffic needs encryption.
     Nothing,
     /// The tunnels of encrypted overlays.
-    Tunnels(Wanted),
+    Tunnels(Box<Wanted>),
 }
 
 /// Progress of the key exchange.
@@ -155,7 +155,7 @@ impl KeyExchange {
         let wanted = match &desired {
             DesiredEncryption::Unknown => return Ok(RECONCILE_INTERVAL),
             DesiredEncryption::Nothing => None,
-            DesiredEncryption::Tunnels(wanted) => Some(wanted),
+            DesiredEncryption::Tunnels(wanted) => Some(&**wanted),
         };
         let is_due = self.last_read.is_none_or(|at| at.elapsed() >= RECONCILE_INTERVAL);
         if is_due {

@@ -6,9 +6,10 @@ mod comparer;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    path::Path,
 };
 
-use netnode_kernel::{Failure, Kernel, KernelError};
+use netnode_kernel::{Failure, Kernel, KernelError, Linux, Sandboxes};
 use netnode_plan::{
     host::{
         desired::Desired,
@@ -17,7 +18,7 @@ use netnode_plan::{
         policy,
         reconcile::{Action, LinkChange, Obstacle, plan_filters},
     },
-    records::EndpointId,
+    records::{EndpointId, Protocol},
 };
 
 pub use self::comparer::Comparer;
@@ -79,6 +80,27 @@ impl Report {
 pub fn reconcile(kernel: &mut impl Kernel, wanted: &Desired) -> Result<Report, KernelError> {
     let view = KernelView::read_all(kernel, wanted)?;
     compare(kernel, wanted, &mut FilterCache::default(), view).map(|(report, _)| report)
+}
+
+/// Installs the rules that protect the WireGuard link if the host has none of netnode's rules, as after a reboot. The link
+/// must exist long before the first plan, which needs the rows of other hosts. `folder` holds the networks' namespaces.
+pub(crate) fn guard_wireguard(
+    folder: &Path,
+    open_ports: BTreeSet<(Protocol, u16)>,
+) -> Result<(), String> {
+    let sandboxes = Sandboxes::new().map_err(|it| it.to_string())?;
+    let mut kernel = Linux::new(folder, sandboxes).map_err(|it| it.to_string())?;
+    let found = kernel.firewall(&Netns::Host).map_err(|it| it.to_string())?;
+    if !found.ours.is_empty() {
+        return Ok(());
+    }
+    let mut wanted = Desired::default();
+    wanted.add_host_firewall(firewall::HostFirewall {
+        wireguard: Some(open_ports),
+        ..firewall::HostFirewall::default()
+    });
+    let actions = plan_filters(&wanted.firewalls, &[(Netns::Host, found)].into(), &Seen::default());
+    kernel.act(&actions).first().map_or(Ok(()), |failure| Err(rejections::explain(&failure.error)))
 }
 
 /// Reconciles starting from a cached view, and returns the updated view with the report.

@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use netdb::{MemberInfo, MemberState};
+use netdb::{Member, MemberInfo, MemberState};
 use netnode_kernel::{
     Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
 };
 use netnode_plan::wireguard::is_inside;
 use netnode_runtime::tasks::spawn_blocking;
 
-use super::{Fault, Reason, probe};
+use super::{Context, Fault, Reason, probe};
 use crate::cluster::members::{host_list, host_name};
 
 /// How a message refers to the route that is checked.
@@ -27,6 +27,11 @@ pub(super) async fn check(to: IpAddr, route: Route) -> Option<Fault> {
         Ok(hop) => check_hop(hop, to, route).await.filter(|it| it.cause != Reason::NoNeighbour),
         Err(fault) => Some(fault),
     }
+}
+
+/// Like [`check`], for the route that carries the traffic to a member, which is outside WireGuard.
+pub(super) async fn check_member(context: &Context, member: &Member) -> Option<Fault> {
+    check(context.wireguard.shown_address(member).ip(), Route::ToAddress).await
 }
 
 /// Reports the `hosts` whose IP version differs from that of `own`, the address that this host advertises.

@@ -17,6 +17,7 @@ use netnode_plan::{
     host::{
         mesh,
         planner::{self, Local, Locals, OwnRow, State},
+        tunnels::TunnelPolicy,
     },
     records::{
         self, Aliases, ENDPOINT_ALIASES, ENDPOINT_POLICIES, ENDPOINTS, EndpointId, INGRESS_HOSTS,
@@ -43,7 +44,7 @@ pub(crate) struct RowPublisher {
     env: Env,
     scopes: Scopes,
     gate: ChangeGate,
-    further: watch::Receiver<Vec<IpAddr>>,
+    policy: watch::Receiver<TunnelPolicy>,
     /// The error for each endpoint whose outdated row could not be rewritten.
     unpublished: watch::Sender<BTreeMap<EndpointId, String>>,
 }
@@ -53,13 +54,13 @@ impl RowPublisher {
         env: &Env,
         scopes: &Scopes,
         gate: &ChangeGate,
-        further: watch::Receiver<Vec<IpAddr>>,
+        policy: watch::Receiver<TunnelPolicy>,
     ) -> Arc<Self> {
         Arc::new(Self {
             env: env.clone(),
             scopes: scopes.clone(),
             gate: gate.clone(),
-            further,
+            policy,
             unpublished: watch::Sender::default(),
         })
     }
@@ -129,7 +130,11 @@ impl RowPublisher {
 
     /// This host's additional addresses, apart from the primary address that all nodes can reach.
     pub(crate) fn further_addresses(&self) -> Vec<IpAddr> {
-        self.further.borrow().clone()
+        self.policy.borrow().further.clone()
+    }
+
+    pub(super) fn policy(&self) -> TunnelPolicy {
+        self.policy.borrow().clone()
     }
 
     /// Publishes the rows of an endpoint.

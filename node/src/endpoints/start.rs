@@ -1,12 +1,15 @@
 //! Startup: builds the components of [`Endpoints`], spawns the background tasks, and restores the stored endpoints.
 
-use std::{collections::BTreeSet, net::IpAddr, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use netdb::{NetDb, Stopped};
 use netnode_docker::Inventory;
 use netnode_kernel::{Sandboxes, missing_features};
 use netnode_plan::{
-    host::planner::{Local, Locals},
+    host::{
+        planner::{Local, Locals},
+        tunnels::TunnelPolicy,
+    },
     records::NetworkId,
 };
 use netnode_runtime::tasks::spawn_blocking;
@@ -52,7 +55,7 @@ impl Endpoints {
         services: &Services,
         scopes: &Scopes,
         settings: &Settings,
-        further: watch::Receiver<Vec<IpAddr>>,
+        policy: watch::Receiver<TunnelPolicy>,
     ) -> Result<Self, StartError> {
         let state_dir = &settings.state_dir;
         let store = Store::new(state_dir, settings.address_rest);
@@ -62,8 +65,9 @@ impl Endpoints {
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;
         let (history, releases) = (store.history.subscribe(), store.releases.subscribe());
         let stored = StoredEndpoints::new(store, &locals, quarantined.clone(), scopes);
+        let initial = (settings, policy.borrow().clone());
         let planning =
-            planning::start(db, networks.tables(), settings, &held, (&locals, stored)).await?;
+            planning::start(db, networks.tables(), initial, &held, (&locals, stored)).await?;
         let (open_gate, ready) = watch::channel(false);
         let gate = ChangeGate::new(ready);
         let env = Env {
@@ -77,7 +81,7 @@ impl Endpoints {
         let endpoints = Self {
             db: db.clone(),
             networks: networks.clone(),
-            rows: RowPublisher::new(&env, scopes, &gate, further.clone()),
+            rows: RowPublisher::new(&env, scopes, &gate, policy.clone()),
             gateway: Gateway::new(&env, &gate, &addresses, &sandboxes),
             routers: Arc::default(),
             pinning: Arc::default(),
@@ -102,7 +106,7 @@ impl Endpoints {
             quarantined,
             open_gate,
             scopes.clone(),
-            further,
+            policy,
             timings,
         );
         tasks::exit_on_panic("the restore of endpoints", restore);
@@ -192,7 +196,7 @@ impl Endpoints {
         quarantined: Vec<QuarantinedAddress>,
         ready: watch::Sender<bool>,
         scopes: Scopes,
-        further: watch::Receiver<Vec<IpAddr>>,
+        policy: watch::Receiver<TunnelPolicy>,
         timings: Timings,
     ) {
         let networks: BTreeSet<NetworkId> = locals.values().flat_map(Local::networks).collect();
@@ -220,8 +224,8 @@ impl Endpoints {
         }
         ready.send_replace(true);
         tasks::stateless("the host survey", &self, move |it| {
-            let (further, period) = (further.clone(), timings.survey_period);
-            survey::watch_host(it.db, it.planning, it.rows, further, period, surveyed.clone())
+            let (policy, period) = (policy.clone(), timings.survey_period);
+            survey::watch_host(it.db, it.planning, it.rows, policy, period, surveyed.clone())
         });
         tasks::stateless("the sandbox monitor", &self, Self::follow_sandboxes);
         if locals.is_empty() {

@@ -4,11 +4,12 @@
 //! because the kernel sends no notification when a route's MTU changes. Each survey retries the ports that
 //! services publish on a specific host address.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{iter, net::IpAddr, sync::Arc, time::Duration};
 
-use netdb::{Member, NetDb, NodeId};
+use netdb::{Member, NetDb};
 use netnode_api::doctor::Cause;
 use netnode_kernel::HostChanges;
+use netnode_plan::{host::tunnels::TunnelPolicy, wireguard::neighbour_inside};
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::{
     sync::watch,
@@ -34,7 +35,7 @@ pub(super) async fn watch_host(
     db: NetDb,
     planning: PlanningClient,
     rows: Arc<RowPublisher>,
-    mut further: watch::Receiver<Vec<IpAddr>>,
+    mut policy: watch::Receiver<TunnelPolicy>,
     interval: Duration,
     mut before: Option<Survey>,
 ) {
@@ -56,7 +57,7 @@ pub(super) async fn watch_host(
                 sleep(DEBOUNCE).await;
                 sleep_until(last_survey + MIN_SURVEY_INTERVAL).await;
             }
-            Ok(()) = further.changed() => {}
+            Ok(()) = policy.changed() => {}
             () = sleep_until(last_survey + interval) => {}
         }
         if planning.is_stopped() {
@@ -65,7 +66,7 @@ pub(super) async fn watch_host(
         last_survey = Instant::now();
         let now = survey(&db, &planning, &rows).await;
         if let (Some(before), Some(now)) = (&before, &now)
-            && (before.underlay, &before.further) != (now.underlay, &now.further)
+            && (before.underlay, &before.policy.further) != (now.underlay, &now.policy.further)
         {
             rows.republish_all().await;
         }
@@ -84,14 +85,18 @@ pub(super) async fn survey(
     let me = db.id();
     let own = members.iter().find(|info| info.member.id == me)?.member.addr.ip();
     let others = members.iter().filter(|info| info.member.id != me);
-    let routes = db.routes().await.ok()?;
-    let routes: BTreeMap<NodeId, IpAddr> =
-        routes.into_iter().map(|(node, at)| (node, at.ip())).collect();
+    let (policy, gossip) = (rows.policy(), db.routes().await.ok()?.into_iter());
+    let routes = policy.routes(gossip.map(|(node, at)| (node, at.ip())).collect());
     let route_to = |member: &Member| routes.get(&member.id).copied();
-    let others: Vec<IpAddr> =
-        others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip())).collect();
+    let others = others.map(|info| route_to(&info.member).unwrap_or(info.member.addr.ip()));
+    // Include the route into WireGuard, so that containers have the final MTU before another host joins or moves there.
+    let inside = iter::once(&own).chain(&policy.further).find_map(|at| neighbour_inside(*at));
+    let others: Vec<IpAddr> = others.chain(inside).collect();
     let result = spawn_blocking(move || Survey::read(own, &others)).await.ok()?;
-    let survey = Survey { routes, further: rows.further_addresses(), ..READ.check(result)? };
-    planning.request(|reply| Command::Survey { survey: survey.clone(), reply }).await.ok()?;
+    let survey = Survey { policy, routes, ..READ.check(result)? };
+    planning
+        .request(|reply| Command::Survey { survey: Box::new(survey.clone()), reply })
+        .await
+        .ok()?;
     Some(survey)
 }

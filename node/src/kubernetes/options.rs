@@ -6,6 +6,7 @@ use clap::Args;
 use ipnet::IpNet;
 
 #[derive(Args, Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "flags of the command line")]
 pub(crate) struct Options {
     /// Name of this node in Kubernetes
     #[arg(long, env = "NODE_NAME", value_name = "NAME")]
@@ -24,6 +25,9 @@ pub(crate) struct Options {
     /// Never create a cluster, because these hosts already have one
     #[arg(long, env = "EXISTING_HOSTS", value_name = "HOSTS")]
     pub(super) existing_hosts: Option<String>,
+    /// Create the cluster without encryption
+    #[arg(long, env = "NO_ENCRYPTION")]
+    pub(super) no_encryption: bool,
     /// Remove netnode's network configuration, plugin, keys and tables from this node
     #[arg(long, env = "UNINSTALL")]
     pub(super) uninstall: bool,

@@ -39,6 +39,7 @@ use netdb::{
 };
 use netnode_plan::{
     host::mesh,
+    host::tunnels::TunnelPolicy,
     numbers::{
         ring::Ring,
         spaces::{SpaceId, vnis},
@@ -87,6 +88,7 @@ pub(crate) struct Networks {
     rule_changes: Arc<Mutex<()>>,
     ipam: Ipam,
     pools: PoolsWatch,
+    host: routes::HostReader,
     /// The routes that each host has published.
     host_routes: watch::Receiver<routes::RoutesByNode>,
     /// The host-local networks. The lock is held from validating a new network until it is in the catalog.
@@ -105,6 +107,7 @@ impl Networks {
         db: &NetDb,
         founding: Option<PoolSettings>,
         settings: &Settings,
+        policy: watch::Receiver<TunnelPolicy>,
     ) -> Result<Self, StartError> {
         let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
@@ -116,10 +119,11 @@ impl Networks {
         let routes = network.table(ROUTES, Lifetime::Owner)?;
         let of_hosts = db.watch(Filter { include_failed: true, ..routes.filter(&[]) }).await?;
         let host_routes = routes::subscribe(of_hosts);
+        let host = routes::HostReader { db: db.clone(), policy };
         tasks::restartable(
             "the route publisher",
-            (db.clone(), routes, pools.clone()),
-            |(db, table, pools)| Box::pin(routes::publish(db, table, pools)),
+            (host.clone(), routes, pools.clone()),
+            |(host, table, pools)| Box::pin(routes::publish(host, table, pools)),
         );
         let local = LocalNetworks::load(&settings.state_dir)?;
         let local_pools = pools::local(db.id())?;
@@ -138,6 +142,7 @@ impl Networks {
             rule_changes: Arc::default(),
             ipam,
             pools,
+            host,
             host_routes,
             local,
             local_pools,
@@ -294,18 +299,18 @@ impl Networks {
         record: &NetworkRecord,
         attaches_host: bool,
     ) -> Result<Result<(), OwnLan>, Stopped> {
-        Ok(routes::read_host(&self.db).await?.check_attach(record, attaches_host))
+        Ok(self.host.read().await?.check_attach(record, attaches_host))
     }
 
     /// Reads this host's addresses and routes.
     pub(crate) async fn host_nets(&self) -> Result<HostNets, Stopped> {
-        routes::read_host(&self.db).await
+        self.host.read().await
     }
 
     /// Whether a host-local bridge network should move to another subnet, because its gateway address is in one of the
     /// host's LANs and another subnet is free.
     pub(crate) async fn should_give_way(&self, record: &NetworkRecord) -> Result<bool, Stopped> {
-        let host = routes::read_host(&self.db).await?;
+        let host = self.host.read().await?;
         let mut gateways =
             record.subnets.iter().filter_map(|it| it.gateway).filter(std::net::IpAddr::is_ipv4);
         Ok(gateways.any(|at| host.lans().any(|lan| lan.contains(&at)))

@@ -1,12 +1,13 @@
 //! Publishes the host routes that overlap the subnet pools, so that every node can avoid them when it
 //! allocates a subnet.
 
-use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use netdb::{Event, NetDb, NodeId, Stopped, Table, Watch};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{host_nets, swarm_nets};
 use netnode_plan::{
+    host::tunnels::TunnelPolicy,
     records::{ROUTES_KEY, RoutesRecord, decode, encode},
     tables::host_nets::HostNets,
 };
@@ -37,12 +38,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) type RoutesByNode = Arc<BTreeMap<NodeId, RoutesRecord>>;
 
 /// Publishes the routes of this host until the node stops.
-pub(super) async fn publish(db: &NetDb, table: &Table, pools: &mut PoolsWatch) {
+pub(super) async fn publish(reader: &HostReader, table: &Table, pools: &mut PoolsWatch) {
     let mut published = None;
     loop {
         let known = *pools.borrow();
         if let Some(pools) = known {
-            let Ok(host) = read_with_swarm(db).await else { return };
+            let Ok(host) = reader.read_with_swarm().await else { return };
             let host_routes = host.routes.iter().copied().chain(host.needed());
             let record = RoutesRecord::new(host_routes, &[pools.v4, pools.v6]);
             if published.as_ref() != Some(&record)
@@ -83,25 +84,34 @@ fn apply_event(published: &mut BTreeMap<NodeId, RoutesRecord>, event: &Event) {
     }
 }
 
-/// Reads this host's routes. The result has no routes if the kernel cannot be read.
-pub(super) async fn read_host(db: &NetDb) -> Result<HostNets, Stopped> {
-    let tunnel: IpAddr = db.info().await?.node.member.addr.ip();
-    let result = timeout(READ_TIMEOUT, spawn_blocking(host_nets)).await;
-    let host = match result {
-        Ok(Ok(read)) => READ.check(read),
-        Ok(Err(_)) => return Err(Stopped),
-        Err(elapsed) => READ.check(Err(elapsed)),
-    };
-    let host = host.unwrap_or_default();
-    Ok(HostNets { tunnel: Some(tunnel), ..host })
+/// Reads this host's addresses and routes.
+#[derive(Clone, Debug)]
+pub(super) struct HostReader {
+    pub(super) db: NetDb,
+    pub(super) policy: watch::Receiver<TunnelPolicy>,
 }
 
-/// Like [`read_host`], but adds the subnets of Docker Swarm, because a container may be on both Swarm and
-/// netnode networks.
-pub(super) async fn read_with_swarm(db: &NetDb) -> Result<HostNets, Stopped> {
-    let mut host = read_host(db).await?;
-    if let Ok(Ok(nets)) = timeout(READ_TIMEOUT, spawn_blocking(swarm_nets)).await {
-        host.routes.extend(nets);
+impl HostReader {
+    /// The result has no routes if the kernel cannot be read.
+    pub(super) async fn read(&self) -> Result<HostNets, Stopped> {
+        let advertised = self.db.info().await?.node.member.addr.ip();
+        let tunnel = self.policy.borrow().outside.unwrap_or(advertised);
+        let result = timeout(READ_TIMEOUT, spawn_blocking(host_nets)).await;
+        let host = match result {
+            Ok(Ok(read)) => READ.check(read),
+            Ok(Err(_)) => return Err(Stopped),
+            Err(elapsed) => READ.check(Err(elapsed)),
+        };
+        Ok(HostNets { tunnel: Some(tunnel), ..host.unwrap_or_default() })
     }
-    Ok(host)
+
+    /// Like [`Self::read`], but adds the subnets of Docker Swarm, because a container may be on both Swarm and
+    /// netnode networks.
+    pub(super) async fn read_with_swarm(&self) -> Result<HostNets, Stopped> {
+        let mut host = self.read().await?;
+        if let Ok(Ok(nets)) = timeout(READ_TIMEOUT, spawn_blocking(swarm_nets)).await {
+            host.routes.extend(nets);
+        }
+        Ok(host)
+    }
 }

@@ -74,11 +74,6 @@ impl ConfigFile {
         lock(&self.active).is_from_copy
     }
 
-    /// The settings that are in force.
-    pub(crate) fn settings(&self) -> Settings {
-        lock(&self.active).settings.clone()
-    }
-
     /// Rereads the sources that were used at startup.
     pub(crate) fn read(&self) -> Result<Resolved, SettingsError> {
         self.sources.resolve_on_host()

@@ -14,6 +14,7 @@ mod group;
 mod host_access;
 mod invisible;
 mod labels;
+mod open_ports;
 mod saved;
 mod show;
 pub mod table;
@@ -48,6 +49,7 @@ pub use host_access::NetworkSelection;
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
 pub use netnode_api::settings::Origin;
+pub use open_ports::OpenPorts;
 pub(crate) use saved::Saved;
 pub(crate) use show::{differing_lines, file_line, list};
 use table::{SETTINGS, Setting};
@@ -103,7 +105,9 @@ pub struct Settings {
     pub wireguard_mtu: Option<u32>,
     /// Whether this host relays traffic between hosts that have no direct path.
     pub wireguard_relay: Switch,
-    /// Whether diagnoses report unencrypted container traffic to public addresses.
+    /// The ports of this host that other hosts may reach through WireGuard. `None` keeps the SSH ports of an upgraded host.
+    pub wireguard_open_ports: Option<OpenPorts>,
+    /// Whether this host lets an upgrade turn WireGuard on.
     pub warn_unencrypted: Switch,
     /// The node's display name.
     pub name: Option<Name>,
@@ -166,6 +170,7 @@ impl Settings {
             wireguard_endpoint: None,
             wireguard_mtu: None,
             wireguard_relay: Switch::On,
+            wireguard_open_ports: None,
             warn_unencrypted: Switch::On,
             name: None,
             log_format: LogFormat::Human,
@@ -441,7 +446,7 @@ fn setting_of_variable(name: &str) -> Option<&'static Setting> {
 }
 
 fn is_known_variable(name: &str) -> bool {
-    name == "NETNODE_CONFIG"
+    ["NETNODE_CONFIG", "NETNODE_TUNNEL_OFFLOADS"].contains(&name)
 }
 
 /// Applies the values in order of increasing precedence. The profile goes first, because it provides the

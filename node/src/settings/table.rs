@@ -162,9 +162,12 @@ pub const SETTINGS: &[Setting] = &[
         "Upper limit for the MTU of each WireGuard path, in bytes (default: the uplink's MTU minus 80)"),
     setting!(NODE false "wireguard_relay" "on|off" wireguard_relay,
         "Whether this host relays traffic between hosts that cannot connect directly"),
+    setting!(NODE true "wireguard_open_ports" "PORTS|none" wireguard_open_ports,
+        "Ports of this host that other hosts may reach through WireGuard, for example `22,53/udp` (default: none, or \
+         SSH if the host used WireGuard with 0.5.0)"),
     setting!(NODE true "warn_unencrypted" "on|off" warn_unencrypted,
-        "Whether to report that container traffic to a host at a public address is not encrypted. Turn this off to \
-         accept the risk"),
+        "Turn this off on any host to keep an upgrade from 0.5.0 from encrypting the cluster. It has no effect once \
+         WireGuard is on"),
     setting!(NODE false "name" "NAME" name, "Name of this host in the cluster (default: the system's host name)"),
     setting!(NODE false "labels" "LABELS" labels,
         "Labels of this host, for example `edge,zone=a`. A service can use a label to select the hosts that publish \

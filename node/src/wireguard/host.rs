@@ -30,9 +30,17 @@ const DEFAULT_ROUTE_TARGETS: [IpAddr; 2] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error(
-        "the kernel does not support WireGuard, which requires Linux 5.6 or later with the `wireguard` module"
+        "the kernel has neither the `wireguard` module nor /dev/net/tun; run `modprobe wireguard` or `modprobe tun`. In \
+         a container, load the module on the outer host, or pass /dev/net/tun into the container. \
+         netnode 0.5.0 always needs the module"
     )]
     Kernel,
+    #[error(
+        "the kernel has no `wireguard` module, and the program `netnode-tunnel` is missing; install it beside `netnode`"
+    )]
+    Program,
+    #[error("creating interface {LINK} requires root")]
+    Privileges,
     #[error(
         "UDP port {0} is in use by another process; stop that process, or set `wireguard_port` to a free port"
     )]
@@ -49,8 +57,8 @@ pub(crate) enum Obstacle {
     )]
     Range(IpAddr),
     #[error(
-        "netnode listens only on {0}, so it cannot receive traffic through WireGuard; set `listen` to \
-         \"0.0.0.0:7940\", or remove the setting"
+        "netnode listens only on {0}, which other hosts can't reach; set `listen` to another address and port, or \
+         remove the setting"
     )]
     Listen(SocketAddr),
     #[error("failed to set up interface {LINK}: {}", io::Error::from_raw_os_error(*.0))]
@@ -62,6 +70,8 @@ impl Obstacle {
     pub(super) fn from_io_error(error: &io::Error, port: u16) -> Self {
         match error.kind() {
             io::ErrorKind::Unsupported => Self::Kernel,
+            io::ErrorKind::NotFound => Self::Program,
+            io::ErrorKind::PermissionDenied => Self::Privileges,
             io::ErrorKind::AddrInUse => Self::Port(port),
             io::ErrorKind::AlreadyExists => Self::Name,
             _ => Self::Refused(error.raw_os_error().unwrap_or(nix::libc::EIO)),
@@ -79,6 +89,8 @@ pub(crate) struct Host {
     /// The configured MTU of the WireGuard interface, if any.
     pub(super) mtu: Option<u32>,
     pub(super) options: Options,
+    /// The VXLAN ports of plain and of encrypted overlays.
+    pub(super) vxlan_ports: [u16; 2],
     name: Option<String>,
     forwards: bool,
 }
@@ -105,6 +117,7 @@ impl From<&Settings> for Host {
                 handshake_timeout: settings.timings().handshake_timeout,
                 further: settings.advertise_further.0.clone(),
             },
+            vxlan_ports: [settings.vxlan_port.get(), settings.to_ipsec_port()],
             name: settings.wireguard_endpoint.clone().map(|name| name.0),
             forwards: settings.wireguard_relay == Switch::On,
         }
@@ -127,15 +140,21 @@ impl Host {
         is_udp_port_free(port).then_some(()).ok_or(Obstacle::Port(port))
     }
 
-    /// Checks that the gossip socket will receive packets sent to the address inside the tunnel.
+    /// Checks that other machines can reach the gossip port.
     pub(super) fn check_listen(&self) -> Result<(), Obstacle> {
-        let is_everywhere = self.listen.ip().is_unspecified() && self.listen.port() != 0;
-        is_everywhere.then_some(()).ok_or(Obstacle::Listen(self.listen))
+        let is_reachable = !self.listen.ip().is_loopback() && self.listen.port() != 0;
+        is_reachable.then_some(()).ok_or(Obstacle::Listen(self.listen))
+    }
+
+    /// The address outside the tunnel that the settings name, if any.
+    fn configured_address(&self) -> Option<IpAddr> {
+        Some(self.advertise.unwrap_or(self.listen).ip()).filter(|at| !at.is_unspecified())
     }
 
     /// Determines this host's uplink addresses and MTU from its default routes and from the local address recorded in
     /// `outside`. Uses all interfaces if there is no default route. Blocks the thread.
     pub(super) fn uplink(&self, outside: UnderlayInfo) -> Uplink {
+        let used = self.configured_address().or(outside.address);
         let seen = uplinks(&DEFAULT_ROUTE_TARGETS).ok();
         let routes = seen
             .iter()
@@ -143,14 +162,14 @@ impl Host {
             .map(|route| (route.from, route.mtu));
         let routes: Vec<(IpAddr, u32)> = routes.collect();
         let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
-        addresses.retain(|(_, net)| routes.is_empty() || Some(net.addr()) == outside.address);
-        addresses.sort_by_key(|(_, net)| Some(net.addr()) != outside.address);
+        addresses.retain(|(_, net)| routes.is_empty() || Some(net.addr()) == used);
+        addresses.sort_by_key(|(_, net)| Some(net.addr()) != used);
         let mtu = |link| seen.as_ref()?.foreign.get(link).copied();
         let own = addresses.iter().filter_map(|(link, net)| Some((net.addr(), mtu(link)?)));
         let found: Vec<(IpAddr, u32)> =
             own.chain(routes).filter(|(at, _)| !is_inside(*at)).collect();
         let mtu = found.iter().map(|(_, mtu)| mtu.saturating_sub(OVERHEAD)).fold(MAX_MTU, Ord::min);
-        let set = self.options.further.iter().copied().chain(self.advertise.map(|at| at.ip()));
+        let set = self.options.further.iter().copied().chain(self.configured_address());
         let mut local = Vec::new();
         for at in set.chain(found.into_iter().map(|(at, _)| at)) {
             local.extend(Some(at).filter(|at| !local.contains(at)));

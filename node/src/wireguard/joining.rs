@@ -13,7 +13,9 @@ use std::{
 use futures_util::future::join_all;
 use netdb::{Attempts, JoinError, Joiner, JoinerQuestion, JoinerQuestions, NodeId, Rejoiner};
 use netnode_kernel::{Uplinks, uplinks};
-use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Directory, Keys, Stage, is_public};
+use netnode_plan::wireguard::{
+    Announcement, DEFAULT_PORT, Directory, Keys, Stage, Unencrypted, is_public,
+};
 use netnode_runtime::tasks::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -51,7 +53,8 @@ enum JoinRequest {
 #[derive(Serialize, Deserialize)]
 struct Greeting {
     node: NodeId,
-    /// The members' signed announcements, or `None` if the cluster does not use WireGuard.
+    /// The members' signed announcements, or `None` if the cluster does not use WireGuard. A missing field is an error.
+    #[serde(deserialize_with = "Option::deserialize")]
     rows: Option<Vec<Row>>,
 }
 
@@ -81,10 +84,16 @@ fn greeting(wireguard: &WireGuard) -> Greeting {
         view.directory.iter().filter(|(node, _)| view.members.contains_key(node)).collect();
     hosts.sort_by_key(|(node, host)| (*node != wireguard.db.id(), !host.is_public, host.since));
     let rows = hosts.iter().filter_map(|(node, _)| view.directory.row(*node).cloned().map(Row));
-    // While the cluster is switching to or from WireGuard, report WireGuard as off. The joining host then starts
-    // without it, and makes the transition like any other member.
-    let is_on = wireguard.is_on() && wireguard.status().own.stage == Stage::On;
-    Greeting { node: wireguard.db.id(), rows: is_on.then(|| rows.take(MAX_ROWS).collect()) }
+    // An empty list makes the joiner try again. Until the cluster has decided and this host has followed, any other
+    // answer could admit a host that uses clear text, or that this host can't reach.
+    let is_inside = wireguard.status().own.stage >= Stage::Both;
+    let rows = match wireguard.why_off() {
+        None if is_inside => Some(rows.take(MAX_ROWS).collect()),
+        None => Some(Vec::new()),
+        Some(Unencrypted::Undecided) if !wireguard.is_on_loopback() => Some(Vec::new()),
+        Some(_) => None,
+    };
+    Greeting { node: wireguard.db.id(), rows }
 }
 
 async fn store_announcement(
@@ -115,11 +124,13 @@ pub(crate) async fn prepare(
     let (index, greeting) = first_greeting(joiner, &addresses).await?;
     // Move the addresses that did not respond to the end.
     addresses.rotate_left(index);
-    let (Some(Greeting { rows: Some(rows), .. }), Some(member)) =
-        (greeting, addresses.first().copied())
-    else {
-        return Ok((addresses, None));
+    let Some(member) = addresses.first().copied() else { return Err(JoinError::NoPeers.into()) };
+    let is_starting = || {
+        Failure::new(format!("the host at {member} can't say yet how to encrypt traffic"))
+            .with_hint("try again in a moment, and otherwise run `netdbctl doctor` on that host")
+            .transient(true)
     };
+    let Some(rows) = greeting.ok_or_else(is_starting)?.rows else { return Ok((addresses, None)) };
     let towards = |seen: Uplinks| seen.underlays.into_values().next().map(|route| route.from);
     let look = move || {
         let outside = UnderlayInfo {
@@ -133,14 +144,13 @@ pub(crate) async fn prepare(
             Failure::new(format!(
                 "the cluster uses WireGuard, which cannot be enabled on this host: {obstacle}"
             ))
+            .with_hint("to send container traffic in clear text instead, run `netdbctl wireguard off` on a member")
         })?;
     let mut directory = Directory::new(joiner.cluster());
     let rows: Vec<Row> =
         rows.into_iter().take(MAX_ROWS).filter(|row| directory.insert(&row.0).is_ok()).collect();
     if rows.is_empty() {
-        return Err(Failure::new(format!("netnode is still starting on the host at {member}"))
-            .with_hint("try again in a moment")
-            .transient(true));
+        return Err(is_starting());
     }
     let newest = directory.iter().map(|(_, other)| other.since).max().unwrap_or_default();
     let keys = Keys::new(joiner.cluster(), joiner.identity());
@@ -169,9 +179,9 @@ pub(crate) async fn prepare(
         .into_iter()
         .flatten()
         .collect();
-    let Announcement { stage, serial, since, draw, .. } = own;
+    let Announcement { serial, since, draw, .. } = own;
     let stored =
-        StoredState { stage, serial, since, draw, outside, names, rows, ..StoredState::default() };
+        StoredState { serial, since, draw, outside, names, rows, ..StoredState::encrypted() };
     Ok((addresses, Some(stored)))
 }
 
@@ -208,7 +218,7 @@ impl WireGuard {
         let Greeting { node, rows } =
             serde_json::from_slice(&ask(JoinRequest::Hello).await?).ok()?;
         let view = self.view();
-        for Row(row) in rows?.into_iter().take(MAX_ROWS) {
+        for Row(row) in rows.filter(|rows| !rows.is_empty())?.into_iter().take(MAX_ROWS) {
             let Ok(host) = Announcement::open(self.db.cluster(), &row) else { continue };
             if view.directory.get(host.node()).is_none_or(|old| old.serial < host.serial) {
                 // Ignore errors, because the write takes effect even if the disk is full. If this copy of the
@@ -225,8 +235,7 @@ impl WireGuard {
     }
 }
 
-/// Returns the index of the first address that responds, and the greeting unless that member runs an older
-/// release.
+/// Returns the index of the first address that responds, and the greeting unless that member is not ready.
 async fn first_greeting(
     joiner: &Joiner,
     addresses: &[SocketAddr],

@@ -5,14 +5,21 @@ use std::{
     collections::BTreeMap,
     future, io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::fd::OwnedFd,
     sync::{Arc, Mutex},
 };
 
-use netnode_kernel::{LinkSetup, SentCounter, WireGuardLink, request_receive_buffer};
+use futures_util::FutureExt;
+use netnode_kernel::{
+    LinkSetup, SeenWireGuard, SentCounter, WireGuardLink, request_receive_buffer,
+};
 use netnode_plan::wireguard::{Addresses, Device, DeviceChange, Key, LINK, MESSAGE_PORT};
 use netnode_runtime::{lock, tasks::spawn_blocking};
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::net::UdpSocket;
+use tokio::{
+    io::{Interest, unix::AsyncFd},
+    net::UdpSocket,
+};
 
 use super::host::Obstacle;
 
@@ -34,6 +41,9 @@ pub(super) struct Link {
     handles: Arc<Mutex<Handles>>,
     /// The socket, with the index and addresses of the link that it is bound to.
     socket: Option<(UdpSocket, (u32, Addresses))>,
+    /// Becomes readable when the userspace tunnel's process has exited.
+    exit: Option<AsyncFd<OwnedFd>>,
+    is_userspace: bool,
 }
 
 /// Removes the link, if there is one. Blocks the thread.
@@ -67,10 +77,24 @@ impl Link {
         Ok(())
     }
 
-    /// Whether the WireGuard interface exists and has this public key.
+    /// Whether the WireGuard interface exists, and has this public key or has lost its key with its process.
     pub(super) async fn has_key(&self, key: Key) -> bool {
-        let look = move |link: &mut WireGuardLink| Ok(link.look()?.and_then(|seen| seen.public));
-        exists() && self.with_link(look).await.is_ok_and(|public| public == Some(key))
+        let has_key =
+            move |seen: SeenWireGuard| seen.public.map_or(seen.is_userspace, |it| it == key);
+        exists()
+            && self.with_link(WireGuardLink::look).await.is_ok_and(|it| it.is_some_and(has_key))
+    }
+
+    /// Whether the process `netnode-tunnel` served the interface at the last read of the peers.
+    pub(super) fn is_userspace(&self) -> bool {
+        self.is_userspace
+    }
+
+    /// Waits until the userspace tunnel has died. The next read of the peers replaces it. Cancel-safe.
+    pub(super) async fn tunnel_exit(&self) {
+        let Some(exit) = &self.exit else { return future::pending().await };
+        // An error means that the runtime is shutting down.
+        let _ = exit.readable().await;
     }
 
     /// Closes the sockets and removes the interface.
@@ -79,9 +103,23 @@ impl Link {
         spawn_blocking(remove).await?
     }
 
-    /// Reads the peers from the kernel. Returns `None` if the interface is gone.
-    pub(super) async fn read_peers(&self) -> io::Result<Option<Device>> {
-        self.with_link(|link| Ok(link.look()?.map(|seen| seen.device))).await
+    /// Reads the peers. Returns `None` if the interface is gone.
+    pub(super) async fn read_peers(&mut self) -> io::Result<Option<Device>> {
+        self.exit.take_if(|exit| exit.readable().now_or_never().is_some());
+        let needs_watch = self.exit.is_none();
+        let look = move |link: &mut WireGuardLink| {
+            Ok((link.look()?, needs_watch.then(|| link.exit_watch()).flatten()))
+        };
+        let (seen, exit) = self.with_link(look).await?;
+        #[allow(
+            deprecated,
+            reason = "the descriptor stays open, and the successor is unsafe to call"
+        )]
+        if let Some(exit) = exit {
+            self.exit = AsyncFd::with_interest(exit, Interest::READABLE).ok();
+        }
+        self.is_userspace = seen.as_ref().is_some_and(|seen| seen.is_userspace);
+        Ok(seen.map(|seen| seen.device))
     }
 
     /// Attempts all changes. The next read of the peers reveals any that failed.
@@ -130,9 +168,9 @@ impl Link {
         call: impl FnOnce(&mut WireGuardLink) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         self.with_handles(|handles| {
-            let mut link = handles.link.take().map_or_else(WireGuardLink::open, Ok)?;
-            // Reopen the sockets after an error, because the kernel module may have been reloaded.
-            call(&mut link).inspect(|_| handles.link = Some(link))
+            // Keep the handle after an error, because it remembers the peers of the userspace tunnel.
+            let link = handles.link.take().map_or_else(WireGuardLink::open, Ok)?;
+            call(handles.link.insert(link))
         })
         .await
     }

@@ -13,40 +13,57 @@
 //! | `mtu` | the task that finds the MTU of each path |
 //! | `publish` | writing this host's announcement to the table and to disk |
 //! | `stages` | the staged transition to and from WireGuard |
+//! | `pairs` | the test that moves a pair of hosts into WireGuard |
+//! | `clear_peers` | the pairs that have not moved yet |
+//! | `policy` | what the data plane may send and admit |
+//! | `ssh` | the ports that an upgrade keeps open |
+//! | `upgrade` | the decision to encrypt an upgraded cluster |
 //! | `switch` | the checks before the cluster is switched |
 //! | `joining` | exchanging announcements during a join |
 //!
 //! Path selection must never wait for the disk or a resolver, so each has its own task. In a cluster without
 //! WireGuard, all tasks are idle.
 
+mod clear_peers;
 mod host;
 pub(crate) mod joining;
 mod link;
 mod mtu;
 mod names;
+mod pairs;
 mod paths;
+mod policy;
 mod probes;
 mod publish;
 mod rows;
+mod ssh;
 mod stages;
 mod store;
 mod switch;
+mod upgrade;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::Path,
     sync::Arc,
 };
 
-use netdb::{NetDb, NodeId, Table};
-use netnode_plan::wireguard::{Addresses, Announcement, Keys, Stage, TABLE};
+use netdb::{JoinerQuestions, Member, NetDb, NodeId, Requests, Table};
+use netnode_api::doctor::Cause;
+use netnode_plan::{
+    host::tunnels::TunnelPolicy,
+    wireguard::{Addresses, Announcement, Keys, PeerPath, SWITCH_KEY, Stage, TABLE, is_inside},
+};
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::watch;
 
+use clear_peers::ClearPeers;
 pub(crate) use host::{Host, is_udp_port_free};
 pub(crate) use link::remove as remove_link;
+pub(crate) use pairs::ClearPair;
 pub(crate) use paths::LinkStatus;
+use policy::LiveSettings;
 use rows::ClusterView;
 pub(crate) use store::StoredState;
 use store::{PeerName, Store, UnderlayInfo};
@@ -55,9 +72,16 @@ pub(crate) use switch::SwitchError;
 use crate::{
     Failure,
     cluster::{contacts, tables::cluster_table},
-    runtime::tasks,
+    dataplane::reconcile::guard_wireguard,
+    runtime::{fallbacks::Fallback, state_dir::StateEntry, tasks},
     settings::{Endpoint, Resolved, Settings},
 };
+
+const GUARD: Fallback = Fallback::note(
+    Cause::WireGuard,
+    "protect the WireGuard interface at startup",
+    "other hosts could reach this host's ports until netnode installed its other rules",
+);
 
 /// A handle to the WireGuard tasks, which run until the node stops.
 #[derive(Clone)]
@@ -70,8 +94,14 @@ pub(crate) struct WireGuard {
     outside: watch::Sender<UnderlayInfo>,
     /// The host names and addresses that were passed to `netnode join`.
     names: watch::Sender<Vec<PeerName>>,
-    /// The additional addresses that this host advertises.
-    pub(crate) further: watch::Receiver<Vec<IpAddr>>,
+    /// The addresses that this host advertises, and the restrictions of the data plane.
+    pub(crate) policy: watch::Sender<TunnelPolicy>,
+    settings: watch::Sender<LiveSettings>,
+    ssh_ports: Arc<BTreeSet<u16>>,
+    clear: ClearPeers,
+    pairs: watch::Sender<BTreeMap<NodeId, ClearPair>>,
+    /// The cluster's protocol version, and whether this host has had time to get the other hosts' rows since the switch.
+    upgrade: watch::Sender<(u8, bool)>,
     is_copied: watch::Receiver<bool>,
     /// The MTU of each path that is narrower than the interface, by the other host's cluster address.
     pub(crate) narrow_paths: watch::Receiver<BTreeMap<Ipv4Addr, u32>>,
@@ -114,7 +144,7 @@ pub(crate) fn listen_address(resolved: &Resolved) -> SocketAddr {
 
 /// Whether this host uses WireGuard, or is switching to or from it.
 pub(crate) fn is_enabled(state_dir: &Path) -> Result<bool, Failure> {
-    Ok(load(state_dir)?.stage != Stage::Off)
+    Ok(load(state_dir)?.uses_wireguard())
 }
 
 fn load(state_dir: &Path) -> Result<StoredState, Failure> {
@@ -124,58 +154,96 @@ fn load(state_dir: &Path) -> Result<StoredState, Failure> {
 impl WireGuard {
     /// Spawns the tasks. If WireGuard was active, tries to restore the interface before returning.
     pub(crate) async fn start(db: &NetDb, settings: &Settings) -> Result<Self, Failure> {
-        // Register first, because a joiner that gets no response assumes that the cluster has no WireGuard.
+        // Register first, because a joiner that gets no response has to try again.
         let joiners = db.serve_joiners().await.map_err(Failure::new)?;
         let checks = db.serve(switch::TOPIC).await.map_err(Failure::new)?;
         let saved = load(&settings.state_dir)?;
         let (host, keys) =
             (Arc::new(Host::from(settings)), Arc::new(Keys::new(db.cluster(), db.identity())));
         let table = cluster_table(db, TABLE).await.map_err(Failure::new)?;
+        let members = stages::other_members(db).await.map_err(Failure::new)?;
+        if members.is_empty() && (saved.is_declined || saved.stage == Stage::On) {
+            // The first host records the choice of `netnode init`. Creating fails if there is a row already.
+            let _ = table.create(SWITCH_KEY, [u8::from(!saved.is_declined)]).await;
+        }
         let view = rows::start(db, &table, &saved).await?;
-        let mut stored = saved.clone();
-        if let Some(own) = view.borrow().directory.get(db.id()) {
+        let (mut stored, own) = (saved.clone(), view.borrow().directory.get(db.id()).cloned());
+        stored.migrate(members, ssh::ports);
+        if let Some(own) = &own {
             stored.complete_from(own, &host.options.further);
         }
         stored.add_names(&contacts::load(&settings.state_dir));
+        let (live, ssh_ports) = (LiveSettings::from(settings), stored.ssh_ports.take());
+        let ssh_ports = Arc::new(ssh_ports.unwrap_or_default());
+        if stored.stage > Stage::Off {
+            let (folder, ports) = (
+                settings.state_dir.join(StateEntry::Namespaces),
+                live.open_ports(&host, &ssh_ports),
+            );
+            GUARD.check(tasks::blocking(move || guard_wireguard(&folder, ports)).await);
+        }
         let (want, wanted) = watch::channel(stored.stage);
-        let (resolve, resolved) = watch::channel(Arc::default());
+        let (resolve, named) = watch::channel(Arc::default());
         let (outside, seen) = watch::channel(stored.outside);
-        let inputs = paths::Inputs { view: view.clone(), wanted, named: resolved, outside: seen };
-        let status = paths::start(&host, &keys, &stored, inputs).await;
-        let (advertise, further) = watch::channel(Vec::new());
+        let (prefer, preference) = watch::channel(own.and_then(|own| own.preference));
+        let inputs = paths::Inputs { view: view.clone(), wanted, named, outside: seen, preference };
         let (copied, is_copied) = watch::channel(false);
         let (narrowed, narrow_paths) = watch::channel(BTreeMap::new());
-        let names = watch::Sender::new(stored.names.clone());
         let this = Self {
             db: db.clone(),
             table,
+            status: paths::start(&host, &keys, &stored, inputs).await,
             host,
             view,
-            status,
             outside,
-            names,
-            further,
+            names: watch::Sender::new(stored.names),
+            policy: watch::Sender::default(),
+            settings: watch::Sender::new(live),
+            ssh_ports,
+            clear: ClearPeers::new(&stored.clear_peers.unwrap_or_default()),
+            pairs: watch::Sender::default(),
+            upgrade: watch::Sender::new((db.versions().await.map_err(Failure::new)?.agreed, false)),
             is_copied,
             narrow_paths,
         };
+        let stages = stages::Stages::start(&this, want).await.map_err(Failure::new)?;
+        tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
         tasks::stateless("the WireGuard MTU prober", &this, move |it| {
             mtu::run(it, narrowed.clone())
         });
-        let stages = stages::Stages::start(&this, want, advertise).await.map_err(Failure::new)?;
-        tasks::restartable("the WireGuard switch", stages, |it| Box::pin(it.run()));
         tasks::stateless("the WireGuard name resolver", &this, move |it| {
             names::run(it, resolve.clone())
         });
+        tasks::stateless("the WireGuard default", &this, move |it| {
+            upgrade::run(it, prefer.clone())
+        });
         publish::start(&this, keys, (Store::new(&settings.state_dir), saved), copied);
+        this.serve(joiners, checks).await;
+        Ok(this)
+    }
+
+    /// Spawns the tasks that respond to joining hosts and to members.
+    async fn serve(&self, joiners: JoinerQuestions, checks: Requests) {
         tasks::restartable(
             "the WireGuard join server",
-            (this.clone(), joiners),
+            (self.clone(), joiners),
             |(it, joiners)| Box::pin(joining::serve(it.clone(), joiners)),
         );
-        tasks::restartable("the WireGuard check server", (this.clone(), checks), |(it, checks)| {
+        tasks::restartable("the WireGuard check server", (self.clone(), checks), |(it, checks)| {
             Box::pin(switch::serve(it.clone(), checks))
         });
-        Ok(this)
+        switch::serve_clear_checks(self).await;
+    }
+
+    /// This host's ID.
+    pub(crate) fn node(&self) -> NodeId {
+        self.db.id()
+    }
+
+    /// The UDP port of overlays without IPsec.
+    pub(crate) fn vxlan_port(&self) -> u16 {
+        let [plain, _] = self.host.vxlan_ports;
+        plain
     }
 
     /// Returns the current status of this host's interface and paths.
@@ -186,11 +254,6 @@ impl WireGuard {
     /// The announcements and members of the cluster.
     fn view(&self) -> Arc<ClusterView> {
         Arc::clone(&self.view.borrow())
-    }
-
-    /// Whether the cluster is configured to use WireGuard.
-    pub(crate) fn is_on(&self) -> bool {
-        self.view().switch.unwrap_or_else(|| self.status().own.stage >= Stage::Both)
     }
 
     /// Whether another running host publishes WireGuard announcements with this node's keys, which means that this node
@@ -223,6 +286,19 @@ impl WireGuard {
         let mut own = self.status().own.clone();
         self.host.fill_announcement(&uplink, &mut own);
         Some(Endpoint::split(&own.outside()?)?.0.to_owned())
+    }
+
+    /// The address by which users know a member: its address outside the tunnel, unless that is unknown.
+    pub(crate) fn shown_address(&self, member: &Member) -> SocketAddr {
+        let outside = || self.announcement(member.id)?.outside_address();
+        let outside = is_inside(member.addr.ip()).then(outside).flatten();
+        outside.map_or(member.addr, |at| SocketAddr::new(at, member.addr.port()))
+    }
+
+    /// The address outside the tunnel from which a member's packets arrive, unless they are relayed.
+    pub(crate) fn direct_address(&self, node: NodeId) -> Option<IpAddr> {
+        let PeerPath::Direct(at) = *self.status().paths.get(&node)? else { return None };
+        Some(at?.ip().to_canonical())
     }
 
     /// Returns the announcement of a node, which may be this node.

@@ -9,7 +9,7 @@ use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{HostChanges, LinkSetup};
 use netnode_plan::wireguard::{
-    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers,
+    Announcement, DEFAULT_PORT, Device, Keys, MAX_MTU, Member, Output, PeerPath, Peers, Preference,
     SENT_PERIOD, Stage, TICK,
 };
 use netnode_runtime::tasks::spawn_blocking;
@@ -45,6 +45,8 @@ pub(crate) struct LinkStatus {
     pub(crate) paths: BTreeMap<NodeId, PeerPath>,
     /// The reason why the interface could not be set up.
     pub(crate) obstacle: Option<Obstacle>,
+    /// Whether the process `netnode-tunnel` serves the link.
+    pub(crate) is_userspace: bool,
     /// The MTU of the link, in bytes.
     pub(crate) mtu: u32,
     /// Whether the host's router uses a different source port for each destination.
@@ -62,6 +64,7 @@ pub(super) struct Inputs {
     pub(super) wanted: watch::Receiver<Stage>,
     pub(super) named: watch::Receiver<ResolvedNames>,
     pub(super) outside: watch::Receiver<UnderlayInfo>,
+    pub(super) preference: watch::Receiver<Option<Preference>>,
 }
 
 struct PathTask {
@@ -114,6 +117,7 @@ pub(super) async fn start(
     // Look for a leftover interface even though the saved stage is `Off`. The previous process may have been killed
     // after creating the interface but before saving its stage.
     task.has_link = stored.stage == Stage::Off && task.link.has_key(task.peers.own().key()).await;
+    task.update_preference();
     task.apply_target_stage().await;
     let (show, status) = watch::channel(Arc::new(task.status()));
     tasks::restartable("the WireGuard path manager", (task, show), |(it, show)| {
@@ -143,9 +147,19 @@ impl PathTask {
                     // kernel calls were slow, as they are while namespaces are being removed.
                     ticks.reset();
                 }
-                changed = self.inputs.view.changed() => changed.map(|()| self.update_members()).ok()?,
+                () = self.link.tunnel_exit(), if is_wanted => drop(self.link.read_peers().await),
+                changed = self.inputs.view.changed() => {
+                    changed.ok()?;
+                    let known = self.peers.paths().count();
+                    self.update_members();
+                    // Dial a new host without delay.
+                    if self.peers.paths().count() > known {
+                        ticks.reset_immediately();
+                    }
+                }
                 Ok(()) = self.inputs.named.changed() => self.update_members(),
                 Ok(()) = self.inputs.outside.changed() => self.next_setup = Instant::now(),
+                Ok(()) = self.inputs.preference.changed() => self.update_preference(),
                 () = HostChanges::next_if_available(notices.as_ref()) => self.next_setup = Instant::now(),
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
@@ -167,6 +181,11 @@ impl PathTask {
 
     fn now(&self) -> Time {
         Time(0) + self.started_at.elapsed()
+    }
+
+    fn update_preference(&mut self) {
+        let preference = *self.inputs.preference.borrow_and_update();
+        self.peers.update_own(self.now(), |own| own.preference = preference);
     }
 
     async fn apply_target_stage(&mut self) {
@@ -302,6 +321,7 @@ impl PathTask {
             own: self.peers.own().clone(),
             paths: self.peers.paths().collect(),
             obstacle: self.obstacle,
+            is_userspace: self.link.is_userspace(),
             mtu: self.mtu(),
             has_varying_port: self.peers.has_varying_port(),
             reaches_public: self.peers.reaches_public(),

@@ -1,7 +1,7 @@
 //! Publishes this host's announcement when it changes or its row is overwritten, and keeps the state file up
 //! to date.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use netnode_api::doctor::Cause;
 use netnode_plan::wireguard::{Announcement, Keys, SPACING, Stage};
@@ -71,7 +71,7 @@ async fn publish(
         let is_broken =
             last.as_ref().is_some_and(|(_, row, _)| view.own_row.as_deref() != Some(row));
         let is_due = last.as_ref().is_some_and(|(.., at)| at.elapsed() >= REPAIR_INTERVAL);
-        let has_row = own.stage > Stage::Off || current > 0;
+        let has_row = own.stage > Stage::Off || own.preference.is_some() || current > 0;
         if has_row && (is_new || is_broken && is_due) {
             foreign_writes.extend((last.is_some() && current > own.serial).then(Instant::now));
             own.serial = own.serial.max(current).saturating_add(1).max(local_time_s());
@@ -105,11 +105,12 @@ async fn save(
     serial: &mut watch::Receiver<u64>,
 ) -> Option<()> {
     let mut saved_at = Instant::now();
-    let mut names = wireguard.names.subscribe();
+    let (mut names, mut clear) = (wireguard.names.subscribe(), wireguard.clear.to_save());
     loop {
         let status = Arc::clone(&wireguard.status.borrow_and_update());
         let view = Arc::clone(&wireguard.view.borrow_and_update());
         let others = view.members.keys().filter(|node| **node != wireguard.db.id());
+        let clear_peers = clear.borrow_and_update().clone();
         let stored = StoredState {
             stage: status.own.stage,
             serial: *serial.borrow_and_update(),
@@ -120,25 +121,38 @@ async fn save(
             outside: status.outside,
             mtu: Some(status.relays_mtu),
             names: names.borrow_and_update().clone(),
+            is_declined: false,
+            clear_peers: Some(clear_peers.clone()),
+            ssh_ports: Some(BTreeSet::clone(&wireguard.ssh_ports)),
             rows: others.filter_map(|node| view.directory.row(*node).cloned().map(Row)).collect(),
         };
-        let own =
-            |of: &StoredState| (of.stage, of.draw, of.has_spare_port, of.outside, of.names.clone());
-        let mut is_behind = stored != *saved && stored.serial > 0;
+        let own = |of: &StoredState| {
+            let lists = (of.names.clone(), of.clear_peers.clone(), of.ssh_ports.clone());
+            (of.stage, of.draw, of.has_spare_port, of.outside, lists)
+        };
+        let mut is_behind = stored != *saved && (stored.serial > 0 || !clear_peers.is_empty());
         let is_urgent = saved.serial == 0 || own(&stored) != own(saved);
         if is_behind && (is_urgent || saved_at.elapsed() >= SAVE_INTERVAL) {
             let store = Arc::clone(store);
-            match SAVE.check(tasks::blocking(move || store.save(&stored).map(|()| stored)).await) {
-                Some(stored) => (*saved, is_behind) = (stored, false),
+            let written = tasks::blocking(move || store.save(&stored).map(|()| stored)).await;
+            wireguard.clear.mark_saved(clear_peers.clone());
+            match SAVE.check(written) {
+                Some(stored) => {
+                    wireguard.clear.mark_on_disk(clear_peers);
+                    (*saved, is_behind) = (stored, false);
+                }
                 None => sleep(REPAIR_INTERVAL).await,
             }
             saved_at = Instant::now();
+        } else {
+            wireguard.clear.mark_saved(clear_peers);
         }
         tokio::select! {
             changed = wireguard.status.changed() => changed.ok()?,
             changed = wireguard.view.changed() => changed.ok()?,
             changed = serial.changed() => changed.ok()?,
             changed = names.changed() => changed.ok()?,
+            changed = clear.changed() => changed.ok()?,
             () = sleep(SAVE_INTERVAL.saturating_sub(saved_at.elapsed())), if is_behind => {}
         }
     }

@@ -2,14 +2,15 @@
 //! each stage.
 
 use std::{
-    iter, mem,
+    collections::BTreeSet,
+    mem,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
 
-use netdb::{AdvertiseError, MAX_FURTHER, MemberInfo, MemberState, NodeId, Stopped};
+use netdb::{AdvertiseError, BindError, MemberInfo, MemberState, NetDb, NodeId, Stopped};
 use netnode_api::doctor::Cause;
-use netnode_plan::wireguard::{Addresses, Other, SWITCH_KEY, Stage, is_inside};
+use netnode_plan::wireguard::{Addresses, CLUSTER_RANGE, Other, Stage, TABLE, is_inside};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -31,10 +32,20 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of members contacted in one search.
 const MAX_MEMBERS_PER_SEARCH: usize = 4;
 
+/// Why this host's addresses could not be changed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AddressError {
+    #[error(transparent)]
+    Advertise(#[from] AdvertiseError),
+    #[error(transparent)]
+    Listen(#[from] BindError),
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
 pub(super) struct Stages {
     wireguard: WireGuard,
     target_stage: watch::Sender<Stage>,
-    further: watch::Sender<Vec<IpAddr>>,
     /// The stage and addresses that are advertised.
     advertised: (Stage, Addresses),
     stage_entered_at: Instant,
@@ -47,30 +58,26 @@ impl Stages {
     pub(super) async fn start(
         wireguard: &WireGuard,
         target_stage: watch::Sender<Stage>,
-        further: watch::Sender<Vec<IpAddr>>,
-    ) -> Result<Self, AdvertiseError> {
+    ) -> Result<Self, AddressError> {
         let (own, now) = (&wireguard.status().own, Instant::now());
         let advertised = (own.stage, own.addresses());
         let mut stages = Self {
             wireguard: wireguard.clone(),
             target_stage,
-            further,
             advertised,
             stage_entered_at: now,
             last_search: (now, 0),
         };
         stages.advertise(advertised).await?;
+        wireguard.publish_policy(advertised);
         Ok(stages)
     }
 
     /// Runs until the node stops.
     pub(super) async fn run(&mut self) -> Option<()> {
-        let view = self.wireguard.view();
-        if self.advertised.0 == Stage::On && view.switch.is_none() && view.members.len() < 2 {
-            // The cluster's first node records in the table that WireGuard is on. Only hosts that lose their state file
-            // need this row.
-            let _ = self.wireguard.table.upsert(SWITCH_KEY, [1]).await;
-        }
+        let WireGuard { clear, settings, upgrade, pairs, .. } = &self.wireguard;
+        let (mut saves, mut settings) = (clear.saves(), settings.subscribe());
+        let (mut upgrade, mut pairs) = (upgrade.subscribe(), pairs.subscribe());
         loop {
             let own = self.wireguard.status.borrow_and_update().own.clone();
             if (own.stage, own.addresses()) != self.advertised
@@ -79,9 +86,13 @@ impl Stages {
                 tracing::info!(stage = ?own.stage, "WireGuard state changed on this host");
             }
             let is_on = self.wireguard.is_on();
+            self.update_clear_peers(own.stage, is_on).await.ok()?;
+            self.wireguard.publish_policy(self.advertised);
             let next = own.stage.towards(is_on);
-            let may_step =
-                own.stage == Stage::Off || self.stage_entered_at.elapsed() >= MIN_STAGE_DURATION;
+            let may_step = match own.stage {
+                Stage::Off => self.wireguard.clear.survives_restart(),
+                _ => self.stage_entered_at.elapsed() >= MIN_STAGE_DURATION,
+            };
             let wanted = match next {
                 Some(next) if may_step && self.wireguard.waits_for().await.ok()?.is_empty() => next,
                 _ => own.stage,
@@ -99,17 +110,41 @@ impl Stages {
             tokio::select! {
                 changed = self.wireguard.status.changed() => changed.ok()?,
                 changed = self.wireguard.view.changed() => changed.ok()?,
+                changed = saves.changed() => changed.ok()?,
+                changed = settings.changed() => changed.ok()?,
+                changed = upgrade.changed() => changed.ok()?,
+                changed = pairs.changed() => changed.ok()?,
                 () = sleep(if is_busy { POLL_INTERVAL } else { SEARCH_INTERVAL }), if is_busy || is_searching => {}
             }
         }
     }
 
+    /// Allows clear text with all members until the switch begins, and from then on only with fewer and fewer.
+    async fn update_clear_peers(&self, stage: Stage, is_on: bool) -> Result<(), Stopped> {
+        let WireGuard { db, clear, .. } = &self.wireguard;
+        match (stage, is_on) {
+            (Stage::Off, false) => {}
+            (Stage::Off, true) | (_, false) => clear.reset(other_members(db).await?),
+            (Stage::On, true) => clear.reset(BTreeSet::new()),
+            (Stage::Ready | Stage::Both, true) => {
+                let (members, view) = (other_members(db).await?, self.wireguard.view());
+                let has_outside_address =
+                    |node| view.directory.get(node).is_none_or(|other| other.stage < Stage::On);
+                clear.retain(|node| members.contains(&node) && has_outside_address(node));
+            }
+        }
+        Ok(())
+    }
+
     async fn advertise(
         &mut self,
         (stage, addresses): (Stage, Addresses),
-    ) -> Result<(), AdvertiseError> {
+    ) -> Result<(), AddressError> {
         let WireGuard { db, host, .. } = &self.wireguard;
         let (inside, port) = (IpAddr::from(addresses.cluster()), db.local_addr().port());
+        if stage > Stage::Off {
+            db.listen_in_subnet(addresses.cluster(), CLUSTER_RANGE.prefix_len()).await??;
+        }
         match (stage, self.advertised.0, host.advertise) {
             (Stage::On, ..) => db.advertise(SocketAddr::new(inside, port)).await?,
             (_, Stage::On, Some(set)) => db.advertise(set).await?,
@@ -118,15 +153,8 @@ impl Stages {
             }
             _ => {}
         }
-        let further: Vec<IpAddr> = match stage {
-            Stage::Off | Stage::Ready => host.options.further.clone(),
-            Stage::Both => {
-                iter::once(inside).chain(host.options.further.clone()).take(MAX_FURTHER).collect()
-            }
-            Stage::On => Vec::new(),
-        };
-        db.advertise_further(further.iter().map(|at| SocketAddr::new(*at, port)).collect()).await?;
-        self.further.send_replace(further);
+        let further = host.further(stage, addresses).into_iter();
+        db.advertise_further(further.map(|at| SocketAddr::new(at, port)).collect()).await?;
         (self.advertised, self.stage_entered_at) = ((stage, addresses), Instant::now());
         Ok(())
     }
@@ -147,7 +175,7 @@ impl Stages {
     }
 
     /// Searches for members outside the tunnel while none responds, because WireGuard may have been disabled
-    /// while this host was down. Returns whether to keep searching.
+    /// while this host was down, or this host may have joined while they were down. Returns whether to keep searching.
     async fn search(&mut self) -> Result<bool, Stopped> {
         let (view, db) = (self.wireguard.view(), &self.wireguard.db);
         let is_other_up = |(node, state): (&NodeId, &MemberState)| {
@@ -161,7 +189,7 @@ impl Stages {
             let outside = self.underlay_addresses();
             let turn = outside.iter().cycle().skip(self.last_search.1 % outside.len().max(1));
             for at in turn.take(MAX_MEMBERS_PER_SEARCH.min(outside.len())) {
-                db.search(*at).await?;
+                db.search_with_row(*at, TABLE).await?;
             }
             self.last_search =
                 (Instant::now(), self.last_search.1.wrapping_add(MAX_MEMBERS_PER_SEARCH));
@@ -180,23 +208,33 @@ fn has_shared_ip_version<'a>(hosts: impl Iterator<Item = &'a [IpAddr]>) -> impl 
     move |at| if at.is_ipv4() { all_have_v4 } else { all_have_v6 }
 }
 
+/// The other members, except for those that have left or expired.
+pub(super) async fn other_members(db: &NetDb) -> Result<BTreeSet<NodeId>, Stopped> {
+    let all = db.roster().await?.nodes.into_iter();
+    let current = all.filter(|(node, it)| *node != db.id() && !it.has_left && !it.is_given_up);
+    Ok(current.map(|(node, _)| node).collect())
+}
+
 impl WireGuard {
     /// Returns the members that block this host's next stage transition.
     pub(crate) async fn waits_for(&self) -> Result<Vec<MemberInfo>, Stopped> {
         let (view, own, is_on) = (self.view(), self.status().own.stage, self.is_on());
         let (mut others, routes) = (self.db.members().await?, self.db.routes().await?);
-        others.retain(|info| info.member.id != self.db.id() && info.state != MemberState::Left);
-        // An isolated host cannot know which stage the other hosts have reached.
-        let is_alone = is_on && others.iter().all(|info| info.state == MemberState::Failed);
+        let is_this_host = |info: &MemberInfo| info.member.id == self.db.id();
+        let has_ipv6 = others.iter().any(|info| is_this_host(info) && info.member.addr.is_ipv6());
+        others.retain(|info| !is_this_host(info) && info.state != MemberState::Left);
+        // An isolated host has tested nothing, so it must not move all of its pairs together.
+        let is_ipv6 = has_ipv6 && others.iter().any(|info| info.state != MemberState::Failed);
         others.retain(|info| {
             let announced = view.directory.get(info.member.id);
             let at = routes.get(&info.member.id).unwrap_or(&info.member.addr).ip();
             let other = Other {
                 stage: announced.map_or(Stage::Off, |other| other.stage),
-                answers_inside: !is_alone
-                    && announced.is_some_and(|other| at == other.addresses().cluster()),
+                is_live: info.state != MemberState::Failed,
+                answers_inside: announced.is_some_and(|other| at == other.addresses().cluster()),
+                pair: self.pair_state(info.member.id),
             };
-            (is_alone || info.state != MemberState::Failed) && own.waits_for(is_on, other)
+            own.waits_for(is_on, is_ipv6, other)
         });
         Ok(others)
     }

@@ -5,6 +5,7 @@
 //! the rows.
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -45,6 +46,14 @@ pub(crate) struct StoredState {
     pub(super) mtu: Option<u32>,
     /// The host names and addresses that were passed to `netnode join`.
     pub(super) names: Vec<PeerName>,
+    /// Whether `netnode init` was told not to encrypt. The daemon's first start records that in the table.
+    pub(super) is_declined: bool,
+    /// The members with which this host may still exchange clear text during the switch to WireGuard. A member that
+    /// joins later, or a lost file, therefore means no clear text. `None` in the files of earlier releases.
+    pub(super) clear_peers: Option<BTreeSet<NodeId>>,
+    /// The SSH ports that were reachable through the tunnel before an upgrade closed the other ports. `None` in the files
+    /// of earlier releases.
+    pub(super) ssh_ports: Option<BTreeSet<u16>>,
     /// The announcements of the other hosts.
     pub(super) rows: Vec<Row>,
 }
@@ -105,9 +114,27 @@ impl From<Row> for String {
 }
 
 impl StoredState {
-    /// Returns the initial state for the first host of a WireGuard cluster.
-    pub(crate) fn for_first_host() -> Self {
-        Self { stage: Stage::On, ..Self::default() }
+    /// Returns the initial state of a host that uses WireGuard from the start.
+    pub(crate) fn encrypted() -> Self {
+        let (clear_peers, ssh_ports) = (Some(BTreeSet::new()), Some(BTreeSet::new()));
+        Self { stage: Stage::On, clear_peers, ssh_ports, ..Self::default() }
+    }
+
+    /// Returns the initial state for the first host of a cluster without encryption.
+    pub(crate) fn declined() -> Self {
+        Self { is_declined: true, ..Self::default() }
+    }
+
+    pub(crate) fn uses_wireguard(&self) -> bool {
+        self.stage > Stage::Off
+    }
+
+    /// Fills in the fields that the files of earlier releases lack.
+    pub(super) fn migrate(&mut self, members: BTreeSet<NodeId>, ssh_ports: fn() -> BTreeSet<u16>) {
+        let is_switching = matches!(self.stage, Stage::Ready | Stage::Both);
+        self.clear_peers.get_or_insert(if is_switching { members } else { BTreeSet::new() });
+        let had_link = self.stage > Stage::Off;
+        self.ssh_ports.get_or_insert_with(|| had_link.then(ssh_ports).unwrap_or_default());
     }
 
     /// Writes the file and its copy, or removes a previous cluster's files if `stored` is `None`.
@@ -217,6 +244,20 @@ mod tests {
         assert_eq!(stored.outside.address, Some(lan));
         assert!(stored.has_spare_port && stored.outside.is_dialable(&own.local));
         assert!(!stored.outside.is_dialable(&[private]));
+    }
+
+    #[test]
+    fn only_a_file_of_an_earlier_release_keeps_ssh_open_or_allows_clear_text() {
+        let (members, none) = (BTreeSet::from([NodeId([2; 16])]), BTreeSet::new());
+        let migrated = |mut stored: StoredState| {
+            stored.migrate(members.clone(), || [22].into());
+            (stored.clear_peers.unwrap(), stored.ssh_ports.unwrap().len())
+        };
+        let old = |text| serde_json::from_str::<StoredState>(text).unwrap();
+        assert_eq!(migrated(old(r#"{"stage":"on"}"#)), (none.clone(), 1));
+        assert_eq!(migrated(old(r#"{"stage":"both"}"#)), (members.clone(), 1));
+        assert_eq!(migrated(old("{}")), (none.clone(), 0));
+        assert_eq!(migrated(StoredState::encrypted()), (none, 0));
     }
 
     #[test]

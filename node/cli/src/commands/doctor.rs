@@ -23,8 +23,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The time allowed for Docker to restore the rules that a reload of firewalld has removed.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Qualifies a summary that would otherwise say only that there are no faults.
-pub(super) const UNENCRYPTED: &str = "container traffic is not encrypted";
 const POD_ADVICE: &str = "This pod can't apply fixes, so run the suggested commands on the node. To restart netnode, delete \
      its pod instead of using systemctl.";
 
@@ -145,24 +143,14 @@ fn print(io: &mut Io<'_>, diagnosis: &Diagnosis) -> Result<(), Failure> {
         writeln!(io.out, "{label}: {}", lines.join("\n      "))?;
     }
     if !diagnosis.findings.iter().any(|finding| finding.is_fault) {
-        write!(io.out, "{}; {}", healthy_summary(diagnosis), describe_tests(diagnosis.tested))?;
-        if diagnosis.findings.iter().any(Finding::is_unencrypted_traffic) {
-            write!(io.out, "; {}", Tone::Warning.paint(UNENCRYPTED, io.terminal.color))?;
-        }
-        writeln!(io.out)?;
+        writeln!(io.out, "{}; {}", healthy_summary(diagnosis), describe_tests(diagnosis.tested))?;
     }
     Ok(())
 }
 
 /// The colour of a finding's label.
 pub(super) fn tone(finding: &Finding) -> Tone {
-    if finding.is_fault {
-        Tone::Bad
-    } else if finding.is_unencrypted_traffic() {
-        Tone::Warning
-    } else {
-        Tone::Dimmed
-    }
+    if finding.is_fault { Tone::Bad } else { Tone::Dimmed }
 }
 
 /// Lays a finding out for a terminal: its first sentence, the other sentences, and its command.

@@ -23,13 +23,14 @@ use crate::{
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-const HOST_COLUMNS: [Column; 6] = [
+const HOST_COLUMNS: [Column; 7] = [
     Column::new("NAME", 8),
     Column::new("STAGE", 5),
     Column::new("WAY", 6),
     Column::new("ENDPOINT", 8),
     Column::new("PORT", 5).right(),
     Column::new("SITE", 6).titled("REACHABILITY"),
+    Column::new("ADDRESS", 15).titled("TUNNEL ADDRESS"),
 ];
 
 pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -46,7 +47,15 @@ pub(super) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         return Ok(());
     }
     state.hosts.sort_by(|one, other| one.node.name.cmp(&other.node.name));
-    Ok(print_fitted(io.out, &HOST_COLUMNS, io.terminal, state.hosts.iter().map(cells))?)
+    print_fitted(io.out, &HOST_COLUMNS, io.terminal, state.hosts.iter().map(cells))?;
+    if !state.open_ports.is_empty() {
+        let ports = text::escaped(&state.open_ports.join(", "));
+        writeln!(
+            io.err,
+            "Other hosts can reach {ports} on this host through the tunnel (`wireguard_open_ports`)."
+        )?;
+    }
+    Ok(())
 }
 
 async fn switch(
@@ -56,6 +65,13 @@ async fn switch(
     options: &Switch,
 ) -> Result<WireGuard, Failure> {
     let mut state = client.switch_wireguard(SwitchWireGuard { on, force: options.force }).await?;
+    for host in state.hosts.iter().filter(|host| !on && !host.is_up && host.stage != Stage::Off) {
+        let host = text::escaped(name(&host.node));
+        writeln!(
+            io.err,
+            "Host {host} is down. If it has a firewall, run `netdbctl doctor --fix` there when it returns."
+        )?;
+    }
     let until = Instant::now() + SWITCH_TIMEOUT;
     if !options.no_wait && !pending_hosts(&state).is_empty() {
         writeln!(
@@ -77,8 +93,15 @@ async fn switch(
 
 /// The running hosts that have not finished switching.
 fn pending_hosts(state: &WireGuard) -> Vec<&str> {
-    let goal = if state.on { Stage::On } else { Stage::Off };
-    let hosts = state.hosts.iter().filter(|host| host.is_up && host.stage != goal);
+    // Hosts keep their outside addresses until every host has returned.
+    let awaits_absent = state.hosts.iter().any(|host| !host.is_up && host.is_unencrypted);
+    let is_done = |host: &WireGuardHost| match host.stage {
+        Stage::Off => !state.on,
+        Stage::Ready => false,
+        Stage::Both => state.on && awaits_absent && !host.is_unencrypted,
+        Stage::On => state.on,
+    };
+    let hosts = state.hosts.iter().filter(|host| host.is_up && !is_done(host));
     hosts.map(|host| name(&host.node)).collect()
 }
 
@@ -93,7 +116,10 @@ fn summary(state: &WireGuard) -> String {
         _ if !pending_hosts.is_empty() => {
             format!("WireGuard is being switched {goal} (waiting for {})", pending_hosts.join(", "))
         }
-        (None, Some(mtu)) => format!("WireGuard is {goal}, with an MTU of {mtu} on this host"),
+        (None, Some(mtu)) => {
+            let place = if state.is_userspace { ", where it runs in userspace" } else { "" };
+            format!("WireGuard is {goal}, with an MTU of {mtu} on this host{place}")
+        }
         (None, None) => format!("WireGuard is {goal}"),
     }
 }
@@ -115,6 +141,7 @@ fn cells(host: &WireGuardHost) -> Vec<Cell> {
         Cell::new(endpoint.map_or("-", String::as_str)),
         Cell::new(host.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
         Cell::new(site),
+        Cell::new(host.address.as_deref().unwrap_or("-")),
     ]
 }
 

@@ -88,6 +88,12 @@ pub fn is_inside(address: IpAddr) -> bool {
     matches!(address.to_canonical(), IpAddr::V4(v4) if RANGE.contains(&v4))
 }
 
+/// If `own` is inside the tunnel, returns another address there, which stands for any other host in tests and route lookups.
+pub fn neighbour_inside(own: IpAddr) -> Option<IpAddr> {
+    let IpAddr::V4(v4) = own else { return None };
+    is_inside(own).then(|| Ipv4Addr::from_bits(v4.to_bits() ^ 1).into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

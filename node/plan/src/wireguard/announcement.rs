@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     address::{ADDRESS_CANDIDATES, Addresses, is_public},
     device::Key,
+    encryption::Preference,
     stage::Stage,
 };
 
@@ -42,6 +43,8 @@ pub(super) const MAX_EXTRA_RELAYS: usize = 8;
 const MAX_ROW_LEN: usize = 2048;
 /// The flag for [`Announcement::spreads`].
 const SPREADS_FLAG: u8 = 1;
+/// The position of the two flag bits for [`Announcement::preference`].
+const PREFERENCE_SHIFT: u8 = 1;
 const SIGNATURE_LEN: usize = 64;
 const DOMAIN_SEPARATOR: &[u8] = b"netnode wireguard v1";
 
@@ -88,6 +91,9 @@ pub struct Announcement {
     /// one. This is encoded in a flags byte after the record.
     #[serde(skip)]
     pub(super) spreads: bool,
+    /// The host's vote on encryption, while the cluster is undecided. This is encoded in the flags byte too.
+    #[serde(skip)]
+    pub preference: Option<Preference>,
 }
 
 /// The reason why an announcement was rejected.
@@ -142,13 +148,16 @@ impl Keys {
             relays: Vec::new(),
             more_relays: Vec::new(),
             spreads: false,
+            preference: None,
         }
     }
 
     /// Encodes an announcement and appends both signatures.
     pub fn sign(&self, announcement: &Announcement) -> Vec<u8> {
         let mut body = codec::encode(announcement);
-        body.extend(announcement.spreads.then_some(SPREADS_FLAG));
+        let preference = announcement.preference.map_or(0, |it| (it as u8) << PREFERENCE_SHIFT);
+        let flags = preference | if announcement.spreads { SPREADS_FLAG } else { 0 };
+        body.extend((flags != 0).then_some(flags));
         let message = signing_input(self.cluster, &body);
         let signatures = [self.identity.sign(&message), self.wireguard.sign(&message).to_bytes()];
         [body, signatures.concat()].concat()
@@ -170,7 +179,11 @@ impl Announcement {
         let (body, of_node) = rest.split_last_chunk::<SIGNATURE_LEN>().ok_or(Invalid::Malformed)?;
         let (mut found, flags): (Self, _) =
             codec::decode_prefix(body).or(Err(Invalid::Malformed))?;
-        found.spreads = flags.first().is_some_and(|flags| flags & SPREADS_FLAG != 0);
+        let flags = flags.first().copied().unwrap_or_default();
+        found.spreads = flags & SPREADS_FLAG != 0;
+        found.preference = [Preference::Encrypt, Preference::Vpn, Preference::ClearText]
+            .into_iter()
+            .find(|it| *it as u8 == (flags >> PREFERENCE_SHIFT) & 0b11);
         if !found.is_within_limits() {
             return Err(Invalid::Malformed);
         }
@@ -232,10 +245,14 @@ impl Announcement {
 
     /// The name or address at which a joining host is most likely to reach this host.
     pub fn outside(&self) -> Option<String> {
+        self.name.clone().or_else(|| Some(self.outside_address()?.to_string()))
+    }
+
+    /// The host's main address outside the tunnel.
+    pub fn outside_address(&self) -> Option<IpAddr> {
         let public = self.local.iter().copied().filter(|at| at.is_ipv4() && is_public(*at));
         let observed = self.observed.iter().map(SocketAddr::ip).filter(|_| self.is_public);
-        let address = public.chain(observed).chain(self.local.iter().copied()).next();
-        self.name.clone().or_else(|| Some(address?.to_string()))
+        public.chain(observed).chain(self.local.iter().copied()).next()
     }
 
     /// Whether both hosts have been observed at the same external IP address.
@@ -277,9 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn announcement_with_the_relay_load_spreading_flag_can_still_be_decoded_by_older_releases() {
+    fn announcement_with_flags_can_still_be_decoded_by_older_releases() {
         let (keys, plain) = (keys(1), keys(1).announcement(5, 7941));
-        let spreading = Announcement { spreads: true, ..plain.clone() };
+        let preference = Some(Preference::Vpn);
+        let spreading = Announcement { spreads: true, preference, ..plain.clone() };
         let (record, row) = (codec::encode(&plain), keys.sign(&spreading));
         assert_eq!(keys.sign(&plain).len(), record.len() + 2 * SIGNATURE_LEN);
         assert!(row.starts_with(&record));

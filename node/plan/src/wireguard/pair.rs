@@ -153,8 +153,12 @@ impl Pair<'_> {
     /// The time until the next attempt.
     pub(super) fn backoff(&self, round: u8) -> Duration {
         let has_open_end = self.is_dialable() || self.own.is_public;
+        let has_nat = (self.own.is_behind_nat() || self.other.is_behind_nat())
+            && !self.own.shares_router(self.other);
         let (first, most) = match (self.can_coordinate(), self.isolated_for.is_some()) {
             (true, _) if has_open_end => (2, 300),
+            // Two stateful firewalls let the hosts through if each dials before the other's entry expires, in 30 s.
+            _ if !has_nat && !has_open_end => (2, 16),
             // Start at a quarter of the minimum delay, `least`, so that the doubling takes effect only after four
             // attempts. Early failures mean little, because a single lost packet makes an attempt fail.
             (true, _) => (NAT_MAPPING_EXPIRY_S / 4, 600),
@@ -163,7 +167,8 @@ impl Pair<'_> {
             (false, false) if self.is_dialable() => (2, 16),
             (false, false) => (2, 120),
         };
-        let least = if self.can_coordinate() && !has_open_end { NAT_MAPPING_EXPIRY_S } else { 1 };
+        let awaits_expiry = self.can_coordinate() && has_nat && !has_open_end;
+        let least = if awaits_expiry { NAT_MAPPING_EXPIRY_S } else { 1 };
         // Delay one of the two hosts by a second, because simultaneous handshakes both fail.
         let ([own, ..], [other, ..]) = (self.nodes.0.0, self.nodes.1.0);
         let is_late = (self.nodes.0 < self.nodes.1) == (own ^ other ^ round).is_multiple_of(2);
@@ -180,4 +185,34 @@ impl Pair<'_> {
 /// because hosts don't announce their prefix lengths.
 fn is_same_site(own: IpAddr, other: IpAddr) -> bool {
     IpNet::new(own, if own.is_ipv4() { 16 } else { 48 }).is_ok_and(|site| site.contains(&other))
+}
+
+#[cfg(test)]
+mod tests {
+    use netdb_gossip_core::identity::{ClusterId, Identity};
+
+    use super::*;
+    use crate::wireguard::Keys;
+
+    #[test]
+    fn hosts_without_nat_between_them_dial_before_a_firewall_forgets_the_last_attempt() {
+        let host = |number, observed: &str| {
+            let identity = Identity::from_bytes(&[number; Identity::LEN]);
+            let mut host = Keys::new(ClusterId([7; 16]), &identity).announcement(5, 7941);
+            host.observed.extend(observed.parse::<SocketAddr>());
+            host
+        };
+        let longest = |observed: [&str; 2], is_live| {
+            let (own, other) = (&host(1, observed[0]), &host(2, observed[1]));
+            let (nodes, options) = ((own.node(), other.node()), &Options::default());
+            let (named, has_relay, isolated_for) = (&[], true, None);
+            let pair = Pair { nodes, own, other, named, is_live, has_relay, isolated_for, options };
+            pair.backoff(u8::MAX).as_secs()
+        };
+        for is_live in [false, true] {
+            assert!(longest(["", ""], is_live) < 30);
+            assert!(longest(["198.51.100.1:1", "198.51.100.1:2"], is_live) < 30);
+            assert!(longest(["198.51.100.1:1", "198.51.100.2:1"], is_live) > 100);
+        }
+    }
 }

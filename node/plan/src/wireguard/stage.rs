@@ -1,5 +1,7 @@
-//! Migrates a running cluster into WireGuard and back. A host advances only when all live hosts have
-//! completed the previous stage, so every pair always has a path for its tunnels.
+//! Migrates a running cluster into WireGuard and back, so that every pair of hosts always has a path for its tunnels.
+//!
+//! Each pair moves into WireGuard separately, once a test has shown that container traffic passes there. A host keeps its
+//! outside address until all of its pairs have moved.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,20 +14,40 @@ pub enum Stage {
     Off,
     /// The host has the link and establishes paths, but doesn't use them.
     Ready,
-    /// The host advertises its cluster address as a secondary address. Tunnels use that address where it is
-    /// reachable.
+    /// The host advertises its cluster address as a secondary address. Its encrypted pairs use that address.
     Both,
     /// The host advertises only its cluster address.
     On,
 }
 
-/// The migration state of another live host.
+/// How far a pair of hosts has moved into WireGuard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PairState {
+    /// The pair uses clear text, and no test inside WireGuard has been completed.
+    Untested,
+    /// The pair uses clear text, because a firewall drops its container traffic inside WireGuard.
+    Blocked,
+    /// The test has passed, but the pair can't move alone. A VXLAN device has one IP version, so hosts that advertise
+    /// IPv6 addresses move all of their pairs together.
+    Passed {
+        /// Whether all pairs of the other host with live hosts have passed too.
+        is_other_ready: bool,
+    },
+    /// The pair never uses clear text again, until WireGuard is turned off.
+    Encrypted,
+}
+
+/// The migration state of another member.
 #[derive(Clone, Copy, Debug)]
 pub struct Other {
     /// The stage that the host announces.
     pub stage: Stage,
+    /// Whether the host is up.
+    pub is_live: bool,
     /// Whether gossip reaches the host at its cluster address.
     pub answers_inside: bool,
+    /// The state of this host's pair with that host.
+    pub pair: PairState,
 }
 
 impl Stage {
@@ -41,13 +63,19 @@ impl Stage {
         }
     }
 
-    /// Whether this host must wait for `other` to catch up before moving to its next stage.
-    pub fn waits_for(self, is_on: bool, other: Other) -> bool {
+    /// Whether this host must wait for `other` before moving to its next stage. `is_ipv6` is whether this host's tunnels
+    /// use IPv6 outside WireGuard.
+    pub fn waits_for(self, is_on: bool, is_ipv6: bool, other: Other) -> bool {
         match (self, is_on) {
-            (Self::Ready, true) => other.stage < self,
-            (Self::Both, true) => other.stage < self || !other.answers_inside,
-            (Self::Both | Self::Ready, false) => other.stage > self,
-            (Self::Off | Self::On, _) => false,
+            (Self::Both, true) if other.is_live => {
+                let has_passed =
+                    is_ipv6 && other.pair == PairState::Passed { is_other_ready: true };
+                !(other.answers_inside && (has_passed || other.pair == PairState::Encrypted))
+            }
+            // The absent host may need its old path when it returns. With IPv6, waiting would keep all pairs in clear text.
+            (Self::Both, true) => !is_ipv6 && other.pair != PairState::Encrypted,
+            (Self::Both | Self::Ready, false) => other.is_live && other.stage > self,
+            (Self::Ready, true) | (Self::Off | Self::On, _) => false,
         }
     }
 }
@@ -58,10 +86,20 @@ mod tests {
 
     use super::*;
 
+    const ENCRYPTED: Other = Other {
+        stage: Stage::Both,
+        is_live: true,
+        answers_inside: true,
+        pair: PairState::Encrypted,
+    };
+
     fn step(hosts: &mut [Stage], host: usize, is_on: bool) {
         let own = hosts[host];
-        let waits =
-            |stage: &Stage| own.waits_for(is_on, Other { stage: *stage, answers_inside: true });
+        let waits = |stage: &Stage| {
+            let pair =
+                if *stage < Stage::Both { PairState::Untested } else { PairState::Encrypted };
+            own.waits_for(is_on, false, Other { stage: *stage, pair, ..ENCRYPTED })
+        };
         if !hosts.iter().any(waits) {
             hosts[host] = own.towards(is_on).unwrap_or(own);
         }
@@ -85,7 +123,20 @@ mod tests {
     }
 
     #[test]
-    fn underlay_address_is_kept_until_peers_respond_over_wireguard() {
-        assert!(Stage::Both.waits_for(true, Other { stage: Stage::Both, answers_inside: false }));
+    fn the_outside_address_is_kept_until_every_pair_is_encrypted_and_gossips_inside() {
+        let waits = |other| Stage::Both.waits_for(true, false, other);
+        assert!(!waits(ENCRYPTED) && waits(Other { answers_inside: false, ..ENCRYPTED }));
+        assert!(waits(Other { pair: PairState::Blocked, ..ENCRYPTED }));
+        let absent = Other { is_live: false, answers_inside: false, ..ENCRYPTED };
+        assert!(!waits(absent) && waits(Other { pair: PairState::Untested, ..absent }));
+    }
+
+    #[test]
+    fn hosts_with_ipv6_tunnels_move_once_all_live_pairs_have_passed() {
+        let waits = |other| Stage::Both.waits_for(true, true, other);
+        let passed =
+            |is_other_ready| Other { pair: PairState::Passed { is_other_ready }, ..ENCRYPTED };
+        assert!(waits(passed(false)) && !waits(passed(true)));
+        assert!(!waits(Other { is_live: false, pair: PairState::Untested, ..ENCRYPTED }));
     }
 }

@@ -43,7 +43,7 @@ pub(crate) enum Command {
     /// Allows plans to be applied to the kernel.
     StartReconciling,
     /// Updates the host's own network configuration.
-    Survey { survey: Survey, reply: oneshot::Sender<()> },
+    Survey { survey: Box<Survey>, reply: oneshot::Sender<()> },
     /// Describes how this host load-balances the virtual IPs of these services.
     Explain { services: Vec<ServiceId>, reply: oneshot::Sender<Vec<(ServiceId, Vec<Explained>)>> },
     /// Stores the latest result of testing third-party firewalls with forwarded packets.
@@ -121,7 +121,7 @@ impl Planning {
                 drop(reply.send(self.planner.explain(services)));
             }
             Command::Survey { survey, reply } => {
-                self.handle_survey(survey);
+                self.handle_survey(*survey);
                 let _ = reply.send(());
             }
             Command::Forwarding { result, reply } => {
@@ -143,12 +143,13 @@ impl Planning {
 
     fn handle_survey(&mut self, survey: Survey) {
         let host = self.planner.host().clone();
-        let Survey { underlay, further, routes, sources, foreign: links, setup, .. } = survey;
+        let Survey { underlay, policy, routes, sources, foreign: links, setup, .. } = survey;
         // If WireGuard is in use and the host has no endpoints, start reconciling at once, because the WireGuard
         // interface needs its firewall rules regardless.
-        self.reconciler.is_enabled |= setup.has_wireguard() && self.planner.locals().is_empty();
+        self.reconciler.is_enabled |=
+            policy.open_ports.is_some() && self.planner.locals().is_empty();
         self.planner.handle_setup(setup);
-        let tunnels = Tunnels { further, ..host.tunnels }.moved(underlay.from, routes, sources);
+        let tunnels = Tunnels { policy, ..host.tunnels }.moved(underlay.from, routes, sources);
         self.planner.handle_host(Host { tunnels, uplink_mtu: underlay.mtu, links, ..host });
         self.replan();
     }

@@ -38,12 +38,12 @@ impl IpsecClient {
             }
             DesiredEncryption::Nothing
         } else {
-            DesiredEncryption::Tunnels(Wanted {
+            DesiredEncryption::Tunnels(Box::new(Wanted {
                 port: host.sealed_port,
                 tunnels: host.tunnels.clone(),
                 peers: sealed.values().flatten().map(|(claim, live)| (*claim, *live)).collect(),
                 settled: settled && planner.is_heard(),
-            })
+            }))
         };
         self.desired.send_if_modified(|current| std::mem::replace(current, desired) != *current);
     }

@@ -48,7 +48,7 @@ use netnode_api::doctor::Cause;
 use netnode_kernel::{Linux, Sandboxes};
 use netnode_plan::host::{
     planner::{Busy, ETHERNET_MTU, Host, Locals},
-    tunnels::Tunnels,
+    tunnels::{TunnelPolicy, Tunnels},
 };
 use tokio::sync::{mpsc, watch};
 
@@ -88,7 +88,7 @@ const MAX_COMMANDS: usize = 128;
 pub(crate) async fn start(
     db: &NetDb,
     tables: &Tables,
-    settings: &Settings,
+    (settings, policy): (&Settings, TunnelPolicy),
     sandboxes: &Sandboxes,
     (locals, stored): (&Arc<Locals>, StoredEndpoints),
 ) -> Result<PlanningClient, StartError> {
@@ -103,7 +103,7 @@ pub(crate) async fn start(
         PERSIST
             .fail(format!("netnode runs in a private mount namespace, and {folder} is not shared"));
     }
-    let host = host(db, settings).await?;
+    let host = host(db, settings, policy).await?;
     let has_pins = !tables.away.borrow().is_empty();
     let (mut planner, linux, has_entrances) =
         recovery::start(host, linux, locals, &stored.quarantined, has_pins).await?;
@@ -142,7 +142,7 @@ pub(crate) async fn start(
 
 /// Builds the planner's initial description of this host, which is used until the host's network configuration has been
 /// read from the kernel.
-async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
+async fn host(db: &NetDb, settings: &Settings, policy: TunnelPolicy) -> Result<Host, Stopped> {
     let resolver = settings.dns_listen.map(|address| address.0);
     Ok(Host {
         node: db.id(),
@@ -151,7 +151,7 @@ async fn host(db: &NetDb, settings: &Settings) -> Result<Host, Stopped> {
         names_at: resolver.filter(|_| settings.dns_gateways == Switch::On),
         resolver,
         labels: settings.labels.0.clone(),
-        tunnels: Tunnels::at(db.info().await?.node.member.addr.ip()),
+        tunnels: Tunnels { policy, ..Tunnels::at(db.info().await?.node.member.addr.ip()) },
         uplink_mtu: ETHERNET_MTU,
         links: BTreeMap::new(),
         names: BTreeMap::new(),

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use netdb::NodeId;
 use netnode_kernel::{KernelError, Underlay, Uplinks, host_setup, uplinks};
 use netnode_plan::{
-    host::{planner::ETHERNET_MTU, policy::HostSetup},
+    host::{planner::ETHERNET_MTU, policy::HostSetup, tunnels::TunnelPolicy},
     records::LinkName,
 };
 
@@ -15,8 +15,8 @@ use netnode_plan::{
 pub(crate) struct Survey {
     /// Source address and MTU of tunnels.
     pub(crate) underlay: Underlay,
-    /// This host's additional addresses.
-    pub(crate) further: Vec<IpAddr>,
+    /// This host's additional addresses, and the restrictions that WireGuard imposes.
+    pub(crate) policy: TunnelPolicy,
     /// For each node that this host reaches at a secondary address instead of its primary address, that secondary
     /// address.
     pub(crate) routes: BTreeMap<NodeId, IpAddr>,
@@ -30,7 +30,7 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// Reads the configuration from the kernel, including the routes to `others`. The caller fills in
-    /// `further` and `routes`.
+    /// `policy` and `routes`.
     pub(crate) fn read(own: IpAddr, others: &[IpAddr]) -> Result<Self, KernelError> {
         let others: Vec<IpAddr> =
             others.iter().copied().filter(|address| address.is_ipv4() == own.is_ipv4()).collect();
@@ -40,7 +40,7 @@ impl Survey {
         let routes = BTreeMap::new();
         Ok(Self {
             underlay: Underlay { from: own, mtu },
-            further: Vec::new(),
+            policy: TunnelPolicy::default(),
             routes,
             sources,
             foreign,

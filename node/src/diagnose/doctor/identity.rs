@@ -72,7 +72,8 @@ pub(super) async fn duplicate_identities(inputs: &Inputs<'_>) -> Result<Vec<Find
         let Some(name) = &info.name else { continue };
         let first: &MemberInfo = names.entry(name).or_insert(info);
         if first.member.id != id {
-            let (before, at) = (first.member.addr.ip(), at.ip());
+            let [before, at] =
+                [first, info].map(|it| inputs.context.wireguard.shown_address(&it.member).ip());
             let which =
                 if id == db.id() { "this host".to_owned() } else { format!("the host at {at}") };
             let what = format!(

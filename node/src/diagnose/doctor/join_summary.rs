@@ -4,7 +4,7 @@ use netnode_api::doctor::{Cause, Diagnosis, FIX, Finding};
 
 use crate::settings::escape_message;
 
-/// Describes what keeps the new member from reaching other hosts, and warns about unencrypted traffic last.
+/// Describes what keeps the new member from reaching other hosts.
 pub(crate) fn describe(found: &Diagnosis) -> Vec<String> {
     let mut lines = Vec::new();
     // Also list the findings that `netdbctl doctor --fix` can repair, because a firewall rule that overlays will need
@@ -28,28 +28,5 @@ pub(crate) fn describe(found: &Diagnosis) -> Vec<String> {
             found.members
         ));
     }
-    for note in found.findings.iter().filter(|it| it.is_unencrypted_traffic()) {
-        lines.push(format!("warning: {}.", escape_message(&note.told())));
-    }
     lines
-}
-
-#[cfg(test)]
-mod tests {
-    use netnode_api::doctor::{Place, WIREGUARD_ON};
-
-    use super::{
-        super::{warning, with_command},
-        *,
-    };
-
-    #[test]
-    fn join_warns_about_unencrypted_traffic_but_omits_other_notes() {
-        let note = with_command(warning(Cause::Setting, "clear text"), Place::Here, WIREGUARD_ON);
-        let findings = vec![note, warning(Cause::Setting, "other")];
-        assert_eq!(
-            describe(&Diagnosis { findings, members: 1, ..Diagnosis::default() }),
-            ["No faults were found between this host and 1 other host.", "warning: clear text."]
-        );
-    }
 }

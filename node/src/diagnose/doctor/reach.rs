@@ -24,7 +24,7 @@ use crate::{
     diagnose::{Context, probe::is_port_open, survivors::hosts, uplink},
 };
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member that acknowledges nothing for this long is not receiving this host's packets.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request topic that deliberately has no handler. A reachable node replies with a refusal, so a request on this
@@ -200,8 +200,11 @@ async fn check_reachability(context: &Context, members: &[MemberInfo]) -> Reach 
     let explained = hosts::absences(context, members).await.unwrap_or_default();
     let mut vanished = down.clone();
     vanished.retain(|it| !explained.contains_key(&it.member.id) && is_silent(it));
-    let unreached =
-        [reinstalled(&replaced, describe_replaced), hanging, explain_down(&vanished).await];
+    let unreached = [
+        reinstalled(&replaced, describe_replaced),
+        hanging,
+        explain_down(context, &vanished).await,
+    ];
     Reach {
         no_tcp: describe_blocked(&no_tcp, |port| {
             format!("cannot be reached on TCP port {port}, which is needed to join and sync")
@@ -267,9 +270,9 @@ fn describe_blocked(hosts: &[&MemberInfo], what: impl Fn(u16) -> String) -> Opti
 }
 
 /// Returns a note about unreachable hosts, or a fault if this host's own route or interface is the cause.
-async fn explain_down(hosts: &[&MemberInfo]) -> Option<Finding> {
+async fn explain_down(context: &Context, hosts: &[&MemberInfo]) -> Option<Finding> {
     let first = hosts.first()?;
-    if let Some(cause) = uplink::check(first.member.addr.ip(), uplink::Route::ToAddress).await {
+    if let Some(cause) = uplink::check_member(context, &first.member).await {
         let what = format!("{} cannot be reached, because {cause}", describe_hosts(&[first]));
         return Some(fault(Cause::Routes, what));
     }

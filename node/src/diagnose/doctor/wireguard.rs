@@ -1,26 +1,16 @@
 //! Explains why the WireGuard interface is unavailable, or why a path is relayed or broken.
 
-use std::{collections::BTreeMap, net::Ipv4Addr};
+use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{MemberInfo, MemberState, Stopped};
+use futures_util::future::join_all;
+use netdb::{MemberInfo, MemberState, NodeId, Stopped};
 use netnode_api::doctor::{Cause, Finding};
-use netnode_kernel::test_firewalls;
-use netnode_plan::{
-    host::firewall::{
-        Opening,
-        probes::{Blocked, ForwardingTests},
-    },
-    wireguard::{Announcement, DEFAULT_PORT, Detour, MESSAGE_PORT, PeerPath, Stage},
-};
-use netnode_runtime::tasks::spawn_blocking;
+use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Detour, PairState, PeerPath, Stage};
 
-use super::{
-    Inputs, fault,
-    firewall::{blocked_ports_for, fixable},
-    reach, warning,
-};
+use super::{Inputs, fault, reach, warning};
 use crate::{
     cluster::members::{host_label, host_list, host_name},
+    diagnose::probe::is_port_open,
     wireguard::{LinkStatus, WireGuard},
 };
 
@@ -47,12 +37,43 @@ fn narrow_paths(inputs: &Inputs<'_>) -> Vec<Finding> {
     notes.collect()
 }
 
+/// The evidence that another host is switched on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// It answers inside the tunnel.
+    Answers,
+    /// It only accepts connections to netnode's TCP port outside the tunnel.
+    Runs,
+    Unknown,
+}
+
+/// Returns those of the members in `down` whose TCP port is open outside the tunnel.
+async fn running_outside(
+    wireguard: &WireGuard,
+    members: &[MemberInfo],
+    down: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let address = |info: &MemberInfo| wireguard.shown_address(&info.member);
+    // An address that another member uses now says nothing about the member that had it before.
+    let (silent, others): (Vec<_>, Vec<_>) =
+        members.iter().partition(|info| down.contains(&info.member.id));
+    let taken: BTreeSet<_> = others.into_iter().map(address).collect();
+    let tests =
+        silent.into_iter().filter(|info| !taken.contains(&address(info))).map(async |info| {
+            is_port_open(address(info), reach::CONNECT_TIMEOUT).await.then_some(info.member.id)
+        });
+    join_all(tests).await.into_iter().flatten().collect()
+}
+
 /// Reports relayed and broken WireGuard paths.
 pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped> {
     let (wireguard, members) = (&inputs.context.wireguard, &inputs.reach.members);
     let down = reach::down(inputs).await?;
     let (shown, mut findings) = (wireguard.status(), Vec::new());
-    let waits_for = wireguard.waits_for().await?;
+    // Another check reports the pairs that are not encrypted yet.
+    let is_clear = |node| wireguard.is_on() && wireguard.pair_state(node) != PairState::Encrypted;
+    let mut waits_for = wireguard.waits_for().await?;
+    waits_for.retain(|info| !is_clear(info.member.id));
     if !waits_for.is_empty() {
         let hosts = host_list(waits_for.iter().map(host_name));
         let what = format!(
@@ -68,16 +89,21 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let all = shown.paths.keys().filter_map(|node| wireguard.announcement(*node));
     let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);
-    for info in members {
+    let running = running_outside(wireguard, members, &down).await;
+    for info in members.iter().filter(|info| !is_clear(info.member.id)) {
         let node = info.member.id;
         let (Some(path), Some(other)) = (shown.paths.get(&node), wireguard.announcement(node))
         else {
             continue;
         };
         let answers = info.state == MemberState::Alive && !down.contains(&node);
+        let presence = match (answers, running.contains(&node)) {
+            (true, _) => Presence::Answers,
+            (false, true) => Presence::Runs,
+            (false, false) => Presence::Unknown,
+        };
         let reason = explain_no_public_host(&shown.own, (*path, &other)).filter(|_| !has_public);
-        let reason = reason
-            .or_else(|| self::reason(&shown, (*path, &other), (info.state, answers), members));
+        let reason = reason.or_else(|| self::reason(&shown, (*path, &other), presence, members));
         if let Some(reason) = reason {
             reasons.entry(reason).or_default().push(host_name(info));
         }
@@ -116,7 +142,7 @@ fn explain_no_public_host(
 fn reason(
     shown: &LinkStatus,
     (path, other): (PeerPath, &Announcement),
-    (state, answers): (MemberState, bool),
+    presence: Presence,
     members: &[MemberInfo],
 ) -> Option<(bool, String)> {
     let host = |node| {
@@ -124,7 +150,7 @@ fn reason(
     };
     let port = other.port;
     let what = match path {
-        PeerPath::By(relay, _) if !answers => format!(
+        PeerPath::By(relay, _) if presence != Presence::Answers => format!(
             "traffic is relayed through {0} but gets no response; run `netdbctl doctor` on {0} to check whether its \
              firewall drops the traffic",
             host(relay)
@@ -133,16 +159,24 @@ fn reason(
             let (relay, why) = (host(relay), why_no_direct_path(shown, other));
             return Some((false, format!("traffic is relayed through {relay} because {why}")));
         }
-        PeerPath::None if other.is_public && !shown.reaches_public => format!(
-            "no response on WireGuard's UDP port {port}. The remote host may be down, a firewall or cloud \
-             security group may block the port, or this host may have been evicted. This host cannot fall back \
-             to public hosts that joined while it was offline"
+        PeerPath::None if presence == Presence::Runs => format!(
+            "netnode's TCP port is open, but WireGuard gets no response on UDP port {port}. Run `netdbctl doctor` on \
+             that host, and open the port in any firewall or cloud security group between the hosts. If it is open, \
+             the hosts don't know each other: run `netnode join` on the one that was offline"
         ),
-        PeerPath::None if state == MemberState::Alive => format!(
+        PeerPath::None if presence == Presence::Answers => format!(
             "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
              host, or UDP port {} on this host",
             shown.own.port
         ),
+        PeerPath::None if other.is_public && !shown.reaches_public => {
+            let what = format!(
+                "no response on WireGuard's UDP port {port}. If that host is switched on, a firewall or cloud \
+                 security group may block the port. This host cannot fall back to public hosts that joined while it \
+                 was offline"
+            );
+            return Some((shown.own.is_behind_nat(), what));
+        }
         PeerPath::Direct(_) | PeerPath::By(..) | PeerPath::None => return None,
     };
     Some((true, what))
@@ -170,47 +204,4 @@ fn why_no_direct_path(shown: &LinkStatus, other: &Announcement) -> String {
     } else {
         format!("both hosts are behind NAT, and NAT traversal failed. {help}")
     }
-}
-
-/// Findings about WireGuard traffic that this host's own firewalls block.
-pub(super) async fn firewall_findings(inputs: &Inputs<'_>) -> Vec<Finding> {
-    let (wireguard, members) = (&inputs.context.wireguard, &inputs.members);
-    let (shown, freshness) = (wireguard.status(), inputs.freshness());
-    let own = shown.own.clone();
-    if own.stage == Stage::Off || shown.obstacle.is_some() {
-        return Vec::new();
-    }
-    let mut others = members.iter().filter_map(|info| wireguard.announcement(info.member.id));
-    let is_relay =
-        own.is_public && own.forwards || others.any(|it| it.relays.first() == Some(&own.node()));
-    let is_alone = members.len() < 2;
-    let test = move || {
-        let (outside, inside) = (Ipv4Addr::UNSPECIFIED.into(), own.addresses().link().into());
-        let mut findings = Vec::new();
-        let mut check = |at, opening, purpose| {
-            let closed = blocked_ports_for(at, &[], &[opening], freshness).unwrap_or_default();
-            findings.extend(closed.iter().map(|closed| closed.finding(purpose, !is_alone)));
-        };
-        if own.is_public || is_alone {
-            let purpose = "is required for incoming WireGuard connections";
-            check(outside, Opening::Udp(own.port), purpose);
-        }
-        // An administrator may close the TCP port once all hosts have joined.
-        if is_alone {
-            check(outside, Opening::Tcp(own.gossip_port), "other hosts need in order to join");
-        }
-        let purpose = "is required inside the WireGuard tunnel to discover direct paths";
-        check(inside, Opening::Udp(MESSAGE_PORT), purpose);
-        let tests = if is_relay { ForwardingTests::of_relay() } else { ForwardingTests::default() };
-        let outcomes = test_firewalls(&tests.packets(), freshness).unwrap_or_default();
-        findings.extend(tests.blocked(&outcomes).iter().map(|Blocked { dropper, .. }| {
-            let what = format!(
-                "{} blocks the traffic that this host relays between hosts that have no direct connection",
-                dropper.name()
-            );
-            fixable(what, dropper, dropper.open_relay(), !is_alone)
-        }));
-        findings
-    };
-    spawn_blocking(test).await.unwrap_or_default()
 }

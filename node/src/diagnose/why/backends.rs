@@ -237,7 +237,7 @@ pub(super) async fn check_way(context: &Context, node: NodeId, encrypted: bool) 
         return Some(Reason::Firewall.fault(closed.describe(), closed.advice("that host")));
     }
     let member = context.db.members().await.ok()?.into_iter().find(|it| it.member.id == node)?;
-    uplink::check(member.member.addr.ip(), uplink::Route::ToAddress).await
+    uplink::check_member(context, &member.member).await
 }
 
 async fn alive_hosts(context: &Context) -> Result<BTreeSet<NodeId>, Stopped> {

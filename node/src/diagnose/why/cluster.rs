@@ -140,7 +140,7 @@ impl Cluster {
     pub(super) fn find_host(&self, text: &str) -> Option<NodeId> {
         let named = self.members.iter().filter(|info| {
             info.name.as_ref().is_some_and(|name| name.as_str().eq_ignore_ascii_case(text))
-                || text.parse() == Ok(info.member.addr.ip())
+                || text.parse() == Ok(self.context.wireguard.shown_address(&info.member).ip())
         });
         named.map(|info| info.member.id).min_by_key(|node| self.is_down(*node))
     }

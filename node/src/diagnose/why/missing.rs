@@ -121,17 +121,17 @@ async fn explain_absence(cluster: &Cluster, check: &str, node: NodeId, name: &st
         }
         None => {}
     }
-    let Some(address) = cluster.member(node).map(|it| it.member.addr) else {
+    let Some(member) = cluster.member(node).map(|it| &it.member) else {
         return step("is down").with_advice("Start that host.");
     };
-    let probed = probe::from_host(address, Protocol::Tcp).await;
+    let probed = probe::from_host(member.addr, Protocol::Tcp).await;
     if probed == ProbeResult::Refused {
         return step("is down, or shares its address with another machine: netnode's port is closed there")
             .with_advice("Run `systemctl status netnode` on that host. If netnode is running, look for another machine with that address.");
     }
     let what = if !probed.is_failure() {
         "is switched on, but doesn't answer over UDP"
-    } else if let Some(fault) = uplink::check(address.ip(), uplink::Route::ToAddress).await {
+    } else if let Some(fault) = uplink::check_member(&cluster.context, member).await {
         let place = format!("{name} is on {host}, which is unreachable: on {}", cluster.here());
         return fault.step(check, &place);
     } else {

@@ -56,7 +56,7 @@ use netnode_api::{
     naming::select_on_hosts,
     why::{Explanation, OUTSIDE, Step, WhyRequest},
 };
-use netnode_plan::records::Protocol;
+use netnode_plan::{records::Protocol, wireguard::is_inside};
 use netnode_runtime::tasks::spawn_blocking;
 use serde_json::{Value, json};
 
@@ -162,7 +162,10 @@ async fn run_probe(context: &Context, from: NodeId, query: RemoteCheck) -> Optio
         }
         RemoteCheck::Forwarding => json!(firewall::blocking_published_ports(context).await),
         RemoteCheck::ConnectBack { port, protocol } => {
-            let address = probe::connect_back_address(&context.db, from).await.ok()??;
+            let source = probe::connect_back_address(&context.db, from).await.ok()??;
+            // Published ports are closed inside WireGuard.
+            let address =
+                if is_inside(source) { context.wireguard.direct_address(from)? } else { source };
             json!(probe::from_host((address, port).into(), protocol).await)
         }
     })

@@ -95,6 +95,7 @@ impl Report {
             ("cluster", status.cluster.clone()),
             ("version", status.version.clone()),
         ];
+        facts.splice(2..2, encryption(status));
         let pending = status.upgrade.iter().filter(|it| it.speaks > it.protocol);
         facts.extend(pending.map(|it| ("protocol", upgrade::summary(it))));
         if status.keys.rotation != Rotation::Idle {
@@ -112,6 +113,7 @@ impl Report {
             ("services", or_unknown(self.services.as_ref().map(Vec::len))),
             ("loss", or_unknown(self.worst_link().map(|link| percent(link.loss_permille)))),
         ]);
+        facts.extend(encryption(&self.status));
         facts
     }
 
@@ -149,10 +151,6 @@ impl Report {
             (self.status.local_health > 0)
                 .then(|| "probes of other hosts are timing out".to_owned()),
         );
-        if self.findings.iter().flatten().any(Finding::is_unencrypted_traffic) {
-            let contrast = if parts.is_empty() { "no faults, but " } else { "" };
-            parts.push(format!("{contrast}{}", doctor::UNENCRYPTED));
-        }
         if parts.is_empty() {
             return "no faults found on this host; `netdbctl doctor` runs more tests".to_owned();
         }
@@ -212,6 +210,10 @@ impl Report {
         let member = self.members.iter().find(|member| member.id == id);
         member.and_then(|member| member.name.as_deref()).unwrap_or_else(|| text::short_id(id))
     }
+}
+
+fn encryption(status: &Status) -> Option<(&'static str, String)> {
+    Some(("encryption", status.encryption.as_ref()?.summary.clone()))
 }
 
 fn live_hosts(status: &Status) -> usize {

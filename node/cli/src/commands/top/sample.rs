@@ -230,6 +230,7 @@ pub(super) mod tests {
                 },
                 local_health: 0,
                 clock_offset_us: 0,
+                encryption: None,
                 warnings: vec!["look at this".to_owned()],
                 upgrade: None,
             },

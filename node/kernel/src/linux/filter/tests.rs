@@ -62,8 +62,11 @@ fn firewall() -> Firewall {
     let sealed = [4790].into();
     let others = ["192.0.2.2", "2001:db8::2"].map(|host| host.parse().unwrap());
     let frames = [(4096, others.into())].into();
-    let others =
-        HostFirewall { vxlan_port: Some(4789), wireguard: true, ..HostFirewall::default() };
+    let others = HostFirewall {
+        vxlan_port: Some(4789),
+        wireguard: Some([(Protocol::Udp, 4789)].into()),
+        ..HostFirewall::default()
+    };
     let bandwidth = Bandwidth { ingress_bps: Some(8000), egress_bps: Some(8000) };
     let limits = [(name("mesh0"), Limited { bandwidth, links: vec![name("mesh0")] })].into();
     let sandbox = SandboxFirewall { balances, limits, ..SandboxFirewall::default() };

@@ -144,6 +144,6 @@ fn needs_pass(wanted: &HostFirewall) -> bool {
 fn allowed_links(wanted: &HostFirewall) -> BTreeSet<LinkName> {
     let open = wanted.bridges.iter().filter(|(_, bridge)| bridge.egress == Egress::Masqueraded);
     let mesh = wanted.mesh.iter().map(|mesh| &mesh.link);
-    let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard);
+    let wireguard = LinkName::new(wireguard::LINK).ok().filter(|_| wanted.wireguard.is_some());
     open.map(|(name, _)| name).chain(mesh).cloned().chain(wireguard).collect()
 }

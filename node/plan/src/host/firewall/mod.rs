@@ -199,8 +199,8 @@ pub struct HostFirewall {
     pub sealed: BTreeSet<u16>,
     /// The routing mesh settings, if this host is attached to the ingress network.
     pub mesh: Option<Mesh>,
-    /// Whether the host has our WireGuard link.
-    pub wireguard: bool,
+    /// If the host should have our WireGuard link, the host's ports that are reachable through it.
+    pub wireguard: Option<BTreeSet<(Protocol, u16)>>,
 }
 
 /// The desired packet filter of a namespace with endpoints.
@@ -372,7 +372,7 @@ impl HostFirewall {
     fn is_optional(&self) -> bool {
         !self.needs_guards()
             && self.host_access.is_none()
-            && !self.wireguard
+            && self.wireguard.is_none()
             && self.sealed.is_empty()
             && self.sandbox.is_optional()
     }
@@ -437,7 +437,7 @@ impl HostFirewall {
         self.vnis.extend(vnis);
         self.sealed.extend(sealed);
         self.mesh = self.mesh.take().or(mesh);
-        self.wireguard |= wireguard;
+        self.wireguard = self.wireguard.take().or(wireguard);
     }
 }
 

@@ -127,8 +127,8 @@ impl HostFirewall {
         if let Some(mesh) = &self.mesh {
             mesh::render(mesh, &mut table);
         }
-        if self.wireguard {
-            wireguard::render(self.mesh.as_ref(), &mut table);
+        if let Some(open_ports) = &self.wireguard {
+            wireguard::render(self.mesh.as_ref(), open_ports, &mut table);
         }
         table
     }

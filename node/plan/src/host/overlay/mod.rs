@@ -224,8 +224,8 @@ fn peer_addresses(network: &Network<'_>) -> BTreeSet<IpAddr> {
     let peers = network.peers.iter().map(|row| (row.owner, &row.record.tunnels));
     let endpoints = network.endpoints.values().map(|row| (row.owner, &row.record.tunnels));
     let others = peers.chain(endpoints).filter(|(owner, _)| *owner != network.node);
-    let all = others.flat_map(|(_, tunnels)| tunnels).copied();
-    all.filter(|tunnel| network.tunnels.reaches(tunnel)).collect()
+    let all = others.flat_map(|(owner, tunnels)| tunnels.iter().map(move |at| (owner, *at)));
+    all.filter(|(owner, at)| network.tunnels.accepts(*owner, *at)).map(|(_, at)| at).collect()
 }
 
 /// Disables IPv6 and router advertisements, so that a link in the network's namespace originates no traffic.

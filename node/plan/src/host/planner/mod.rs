@@ -88,6 +88,7 @@ use crate::{
     multi_map::MultiMap,
     records::{EndpointId, LinkName, NetworkId, ServiceId},
     tables::{Holder, RowChange, Tables, catalog::Catalog, services::Services},
+    wireguard,
 };
 
 /// Maximum number of changed endpoints that are checked for conflicts one by one. If more change in one update,
@@ -124,6 +125,16 @@ impl Host {
     /// The largest inner IP packet that the host's tunnels carry, in bytes.
     pub fn tunnel_mtu(&self) -> u32 {
         overlay::mtu_over(self.tunnels.local, self.uplink_mtu)
+    }
+
+    /// The MTU of traffic that leaves the host without a tunnel, in bytes.
+    fn egress_mtu(&self) -> u32 {
+        let mut addresses = self.tunnels.policy.further.iter().chain([&self.tunnels.local]);
+        if addresses.any(|at| wireguard::is_inside(*at)) {
+            (self.uplink_mtu + wireguard::OVERHEAD).min(ETHERNET_MTU)
+        } else {
+            self.uplink_mtu
+        }
     }
 }
 

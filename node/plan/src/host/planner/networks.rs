@@ -193,7 +193,7 @@ impl Planner {
             }
             Driver::Bridge => {
                 (plan.mtu, plan.has_links) =
-                    (Some(bridge::mtu(record, self.host.uplink_mtu)), true);
+                    (Some(bridge::mtu(record, self.host.egress_mtu())), true);
                 // A bridge is host-local, but its endpoints can still have conflicting names that differ only in case.
                 self.record_conflicts(&[], &rows, &mut plan);
             }
@@ -272,7 +272,7 @@ impl Planner {
     /// The inputs for a network whose gateway is the host, or `None` for other networks.
     pub(super) fn bridge_inputs(&self, id: NetworkId) -> Option<bridge::Network<'_>> {
         let record = &self.catalog.get(id)?.record;
-        let (uplink_mtu, filters_bridges) = (self.host.uplink_mtu, self.setup.filters_bridges);
+        let (uplink_mtu, filters_bridges) = (self.host.egress_mtu(), self.setup.filters_bridges);
         let network = bridge::Network { id, record, uplink_mtu, filters_bridges };
         record.has_host_gateway().then_some(network)
     }

@@ -34,13 +34,13 @@ impl Planner {
     pub(super) fn plan_setup(&self, plan: &mut Plan) {
         let wanted = Arc::make_mut(&mut plan.desired);
         let links = wanted.links.get(&Netns::Host).into_iter().flat_map(Links::values);
-        let has_wireguard = self.setup.has_wireguard();
+        let open_ports = &self.host.tunnels.policy.open_ports;
         let ours = links.flat_map(|link| &link.addresses).map(IpNet::trunc);
-        let ours = ours.chain(has_wireguard.then_some(wireguard::RANGE.into())).collect();
+        let ours = ours.chain(open_ports.is_some().then_some(wireguard::RANGE.into())).collect();
         let fit = Fit::new(&self.setup, &ours);
         wanted.routing = fit.routing.clone();
         if let Some(host) = wanted.firewalls.host_mut() {
-            (host.uplinks, host.wireguard) = (fit.uplinks.clone(), has_wireguard);
+            (host.uplinks, host.wireguard) = (fit.uplinks.clone(), open_ports.clone());
             host.sandbox.lacks_timeouts = self.setup.lacks_timeouts;
             host.vxlan_port = Some(self.host.vxlan_port);
             host.vnis = self.catalog.iter().filter_map(|(_, it)| it.record.options.vni).collect();

@@ -7,7 +7,6 @@ use ipnet::IpNet;
 use crate::{
     host::{firewall::BridgeTracking, policy::ForeignRule},
     records::{AddressesRecord, MAX_HOST_ADDRESSES},
-    wireguard::CLUSTER_RANGE,
 };
 
 /// The host's network settings that netnode doesn't manage.
@@ -31,11 +30,6 @@ pub struct HostSetup {
 }
 
 impl HostSetup {
-    /// Whether the host has our WireGuard link.
-    pub fn has_wireguard(&self) -> bool {
-        self.addresses.iter().any(|net| net.trunc() == CLUSTER_RANGE.into())
-    }
-
     /// The host addresses to advertise to the other routing mesh nodes.
     pub fn record(&self) -> AddressesRecord {
         let addresses = self.addresses.iter().map(IpNet::addr).take(MAX_HOST_ADDRESSES);

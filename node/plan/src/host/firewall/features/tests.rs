@@ -93,7 +93,7 @@ fn firewall(version: u8) -> HostFirewall {
             hosts: [].into(),
             masquerades: false,
         }),
-        wireguard: true,
+        wireguard: Some([(Protocol::Tcp, 7940)].into()),
         ..HostFirewall::default()
     }
 }
