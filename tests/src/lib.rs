@@ -18,6 +18,8 @@
 //! | [`backlogs`] | waiting until the kernel has processed earlier packets |
 //! | [`dns`] | DNS queries from a sandbox |
 //! | [`web`] | web servers in sandboxes, and clients that count the answers |
+//! | [`capture`] | clear text on the links between hosts |
+//! | [`tunnels`] | the processes of userspace WireGuard |
 //! | [`beside`] | work in the background of a test |
 //! | [`progress`] | waiting for an amount of background work |
 //! | [`wait`] | waiting for a state, with a deadline |
@@ -37,6 +39,7 @@ pub mod backlogs;
 pub mod beside;
 pub mod binaries;
 pub mod blocking;
+pub mod capture;
 pub mod cluster;
 pub mod command;
 pub mod directory;
@@ -55,5 +58,6 @@ pub mod ping;
 pub mod progress;
 pub mod rows;
 pub mod skips;
+pub mod tunnels;
 pub mod wait;
 pub mod web;

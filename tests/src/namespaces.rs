@@ -70,6 +70,7 @@ impl Namespaces {
 
     /// Removes a network namespace; processes in it keep it alive.
     pub fn remove(&self, namespace: &Path) -> Result<()> {
+        end_tunnel(namespace);
         umount2(namespace, MntFlags::MNT_DETACH)?;
         Ok(fs::remove_file(namespace)?)
     }
@@ -77,8 +78,18 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
+        let all = fs::read_dir(self.folder.path()).into_iter().flatten().flatten();
+        all.for_each(|entry| end_tunnel(&entry.path()));
         // The folder can't be removed while something is mounted on it.
         let _ = umount2(self.folder.path(), MntFlags::MNT_DETACH);
+    }
+}
+
+/// Ends a namespace's `netnode-tunnel`, which outlives netnode and would keep the namespace alive.
+fn end_tunnel(namespace: &Path) {
+    if links(namespace).is_ok_and(|all| all.iter().any(|name| name == "nn-wg")) {
+        // The link may be gone by now.
+        let _ = by_hand(namespace, "ip link delete nn-wg");
     }
 }
 

@@ -45,8 +45,9 @@ const PORT: u16 = 80;
 
 /// A cluster with an overlay `web`, a client on its last host and a service `api`.
 struct Site {
-    lab: Lab,
+    /// Dropped before the lab, which then ends their tunnels.
     daemons: Vec<Daemon>,
+    lab: Lab,
     client: PathBuf,
     client_at: Vec<IpAddr>,
     vips: Vec<SocketAddr>,

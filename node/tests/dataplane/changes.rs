@@ -80,9 +80,9 @@ fn hosts_find_each_other_when_all_have_new_addresses() {
 fn leave_removes_all_links_rules_and_namespaces_from_the_host() {
     let test = "leave_removes_all_links_rules_and_namespaces_from_the_host";
     let Some(lab) = Lab::new(test, 2) else { return };
-    let mut daemons = cluster(&lab, 2);
     let host = lab.hosts[1].namespace.clone();
     let before = (links(&host), by_hand(&host, "ip rule"), by_hand(&host, "ip -6 rule"));
+    let mut daemons = cluster(&lab, 2);
     let (protocol, mode) = ("tcp".to_owned(), "ingress".to_owned());
     let port =
         PublishedPort { published: 8080, target: 80, protocol, mode, bind: None, count: None };

@@ -1,6 +1,7 @@
 //! Tests of the real daemon: attached endpoints stay reachable through crashes and configuration changes.
 
 use std::{
+    cell::Cell,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::{Deref, DerefMut},
     os::fd::OwnedFd,
@@ -18,6 +19,8 @@ use netnode_api::{
     endpoints::{AttachEndpoint, Endpoint, EndpointState},
     error::Code,
     networks::CreateNetwork,
+    node::Member,
+    wireguard::Way,
 };
 
 use crate::{
@@ -28,6 +31,16 @@ use crate::{
 
 /// The default port of netnode.
 const PORT: u16 = 7117;
+
+thread_local! {
+    /// The arguments with which the current thread's test creates its clusters.
+    static INIT: Cell<&'static [&'static str]> = const { Cell::new(&["init"]) };
+}
+
+/// Makes this test create its clusters without encryption. Call this first in a test of VXLAN on the underlay.
+pub(crate) fn use_clear_text() {
+    INIT.set(&["init", "--no-encryption"]);
+}
 
 /// A netnode in the namespace of one of the lab's hosts.
 pub(crate) struct Daemon {
@@ -86,6 +99,13 @@ impl Daemon {
         shell.stdin(one).stdout(two).stderr(three);
         self.spawn_command(shell).unwrap();
         self.wait_started();
+    }
+
+    /// The host's address inside WireGuard.
+    pub(crate) fn tunnel_address(&self) -> IpAddr {
+        let hosts = self.ask(self.client.wireguard()).unwrap().hosts;
+        let own = hosts.into_iter().find(|host| host.node.name.as_ref() == Some(&self.name));
+        own.unwrap().address.unwrap().parse().unwrap()
     }
 
     /// Returns the path of a file in the daemon's state directory.
@@ -234,7 +254,7 @@ fn first_members(daemons: Vec<Daemon>) -> Vec<Daemon> {
 /// Forms a cluster from the daemons, which join the first one at this address.
 fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
     let hosts = daemons.len();
-    let (token, first) = (daemons[0].once(&["init"]), first.to_string());
+    let (token, first) = (daemons[0].once(INIT.get()), first.to_string());
     for (nth, daemon) in daemons.iter_mut().enumerate() {
         if nth > 0 {
             daemon.once(&["join", &token, &first]);
@@ -243,6 +263,12 @@ fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
     }
     for daemon in &daemons {
         until("all know all", || daemon.ask(daemon.client.members()).unwrap().len() == hosts);
+        until("all tunnels are up", || {
+            let members = daemon.ask(daemon.client.members()).unwrap();
+            let is_encrypted = daemon.ask(daemon.client.wireguard()).unwrap().on;
+            let is_reached = |it: &Member| it.is_self || matches!(it.way, Some(Way::Direct { .. }));
+            !is_encrypted || members.iter().all(is_reached)
+        });
     }
     daemons
 }
@@ -373,12 +399,12 @@ fn smaller_underlay_mtu_on_one_host_lowers_the_mtu_on_all_hosts() {
     let (here, there) = (lab.namespace("here"), lab.namespace("there"));
     daemons[0].attach("web", "here", &here);
     let other = daemons[1].attach("web", "there", &there);
-    assert_eq!(other.mtu, Some(1450));
-    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 mtu 1400");
+    assert_eq!(other.mtu, Some(1370));
+    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 mtu 1420");
     until("every interface is smaller", || {
-        [&here, &there].iter().all(|at| by_hand(at, "ip link show dev eth0").contains("mtu 1350"))
+        [&here, &there].iter().all(|at| by_hand(at, "ip link show dev eth0").contains("mtu 1290"))
     });
-    assert!(answers(&here, addresses(&other)[0], 1350 - HEADERS_V4));
+    assert!(answers(&here, addresses(&other)[0], 1290 - HEADERS_V4));
 }
 
 #[test]
@@ -471,6 +497,6 @@ fn address_in_use_on_the_lan_is_never_allocated() {
         assert!(refused.contains(&expected), "{refused}");
     }
     // The address probes leave no links behind, and the next endpoint gets its addresses.
-    assert_eq!(links(&lab.hosts[0].namespace), ["lo", "eth0"]);
+    assert_eq!(links(&lab.hosts[0].namespace), ["lo", "eth0", "nn-wg"]);
     assert_eq!(daemon.attach("wire", "three", &lab.namespace("three")).addresses.len(), 2);
 }

@@ -386,7 +386,7 @@ fn the_image_has_the_licences_of_bundled_programs() {
     let Some(lab) = Lab::new("the_image_has_the_licences_of_bundled_programs", 1) else { return };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
-    for name in ["netnode", "netdbctl", "netnode-cni"] {
+    for name in ["netnode", "netdbctl", "netnode-cni", "netnode-tunnel"] {
         fs::copy("/bin/true", root.join(name)).unwrap();
     }
     image::build(root, &root.join("image.tar")).unwrap();

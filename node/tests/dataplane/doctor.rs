@@ -29,7 +29,7 @@ use nix::{
 };
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, members, until},
+    daemon::{Daemon, addresses, cluster, members, until, use_clear_text},
     lab::{Lab, by_hand, inside},
     names::site,
     ping::{HEADERS_V4, answers},
@@ -157,6 +157,7 @@ fn doctor_reports_a_host_that_is_down_as_a_note_rather_than_a_fault() {
 
 #[test]
 fn doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix() {
+    use_clear_text();
     let test = "doctors_first_finding_names_the_cause_of_packet_loss_and_a_fix";
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
@@ -237,6 +238,7 @@ fn check_inbound_tcp(daemon: &Daemon) {
 
 #[test]
 fn doctor_reports_an_advertised_address_that_the_host_does_not_have() {
+    use_clear_text();
     let Some(lab) = Lab::new("doctor_reports_an_advertised_address_that_the_host_does_not_have", 2)
     else {
         return;
@@ -312,6 +314,7 @@ fn connects(from: &Path, to: SocketAddr, there: &Path) -> bool {
 
 #[test]
 fn faulty_checksum_offload_is_detected_and_worked_around() {
+    use_clear_text();
     let test = "faulty_checksum_offload_is_detected_and_worked_around";
     let Some(lab) = Lab::new(test, 2) else { return };
     plug_in_a_faulty_card();
@@ -341,6 +344,7 @@ fn faulty_checksum_offload_is_detected_and_worked_around() {
 
 #[test]
 fn dns_lists_endpoints_on_unreachable_hosts_last() {
+    use_clear_text();
     let Some((lab, daemons)) = site("dns_lists_endpoints_on_unreachable_hosts_last", 3) else {
         return;
     };

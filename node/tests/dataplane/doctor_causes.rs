@@ -12,7 +12,7 @@ use netnode_api::{
 };
 
 use crate::{
-    daemon::{Daemon, addresses, cluster, members, until, until_known},
+    daemon::{Daemon, addresses, cluster, members, until, until_known, use_clear_text},
     doctor::{doctor, faults, first, typed},
     lab::{Lab, by_hand, inside},
     ping::answers,
@@ -199,6 +199,7 @@ fn full_conntrack_table_is_the_first_finding() {
 
 #[test]
 fn doctor_and_why_report_hosts_that_advertise_different_ip_versions() {
+    use_clear_text();
     let test = "doctor_and_why_report_hosts_that_advertise_different_ip_versions";
     let Some(lab) = Lab::new(test, 2) else { return };
     let mut daemons = cluster(&lab, 2);

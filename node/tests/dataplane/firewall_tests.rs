@@ -158,11 +158,12 @@ fn single_host_reports_blocked_ports_that_other_hosts_will_need() {
     in_shell(site.host(0), &FORWARD.replace("forward", "input"));
     let all = firewall_findings(&site.daemons[0]);
     assert!(all.iter().all(|it| it.is_safe && !it.is_fault), "{all:?}");
-    for port in ["UDP port 7117", "TCP port 7117", "UDP port 4789"] {
+    for port in ["UDP port 7941", "UDP port 7117", "TCP port 7117", "UDP port 4789"] {
         assert!(all.iter().any(|it| it.what.contains(port)), "{port}: {all:?}");
     }
     by_hand(site.host(0), "nft add rule inet filter f ip saddr 192.0.2.0/24 accept");
-    assert_eq!(firewall_findings(&site.daemons[0]), [], "the LAN is enough");
+    by_hand(site.host(0), "nft add rule inet filter f iifname nn-wg accept");
+    assert_eq!(firewall_findings(&site.daemons[0]), [], "the LAN and the tunnel are enough");
 }
 
 /// Attaches a client and a server to a new routed network. Returns the client and the server's socket addresses.

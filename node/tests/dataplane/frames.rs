@@ -4,7 +4,7 @@
 use std::{
     io::{self, ErrorKind},
     iter,
-    net::{IpAddr, Ipv4Addr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -13,7 +13,7 @@ use netnode_api::endpoints::Endpoint;
 
 use crate::{
     attacks::{self, HIGH, LOW, VXLAN_PORT},
-    daemon::{Daemon, addresses, members, until, until_known},
+    daemon::{Daemon, addresses, members, until, until_known, use_clear_text},
     lab::{Lab, by_hand, inside},
     ping::answers,
     silence::drain_all,
@@ -35,8 +35,8 @@ pub(crate) struct Forgery {
     marker: Vec<u8>,
     /// A host whose root user is allowed to send frames.
     host: PathBuf,
-    /// The UDP port of the network's tunnels.
-    port: u16,
+    /// The address and port at which the victim's host receives the network's VXLAN.
+    to: SocketAddr,
     inbox: UdpSocket,
 }
 
@@ -51,7 +51,7 @@ impl Forgery {
         let [frame, marker] = [FORGED, MARKER].map(|text| attacks::frame(vni, victim, PORT, text));
         let inbox = inside(sandbox, || UdpSocket::bind(("0.0.0.0", PORT)).unwrap());
         inbox.set_read_timeout(Some(MARKER_TIMEOUT)).unwrap();
-        Self { frame, marker, host: host.to_owned(), port, inbox }
+        Self { frame, marker, host: host.to_owned(), to: ([192, 0, 2, 2], port).into(), inbox }
     }
 
     /// Whether the forged frame reaches the endpoint when it is sent from `port` in the namespace `from`. To avoid
@@ -76,7 +76,7 @@ impl Forgery {
 
     fn send(&self, from: &Path, port: u16, frame: &[u8]) -> io::Result<usize> {
         let socket = inside(from, || UdpSocket::bind(("0.0.0.0", port)).unwrap());
-        socket.send_to(frame, ("192.0.2.2", self.port))
+        socket.send_to(frame, self.to)
     }
 
     fn has_arrived(&self) -> bool {
@@ -93,6 +93,7 @@ impl Forgery {
 
 #[test]
 fn vxlan_frames_are_accepted_only_from_tunnels_of_member_hosts() {
+    use_clear_text();
     let Some(lab) = Lab::new("vxlan_frames_are_accepted_only_from_tunnels_of_member_hosts", 3)
     else {
         return;
@@ -141,7 +142,31 @@ fn bank(lab: &Lab, daemons: &[Daemon]) -> Forgery {
 }
 
 #[test]
+fn users_and_containers_cannot_send_vxlan_frames_through_wireguard() {
+    let test = "users_and_containers_cannot_send_vxlan_frames_through_wireguard";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let daemons = members(&lab, 2);
+    let to = (daemons[1].tunnel_address(), VXLAN_PORT).into();
+    let forgery = Forgery { to, ..bank(&lab, &daemons) };
+    daemons[0].create("overlay", "shop", false);
+    until_known(&daemons, "shop");
+    assert!(forgery.arrives(&lab.hosts[0].namespace, LOW), "root of a host can send the frame");
+    for (host, daemon) in lab.hosts.iter().zip(&daemons) {
+        let guest = lab.namespace(&format!("guest-{}", daemon.name));
+        daemon.attach("shop", &format!("guest-{}", daemon.name), &guest);
+        for (who, from, port) in [
+            ("a user", &host.namespace, HIGH),
+            ("a container", &guest, HIGH),
+            ("its root", &guest, LOW),
+        ] {
+            assert!(!forgery.arrives(from, port), "{who} on {}", daemon.name);
+        }
+    }
+}
+
+#[test]
 fn container_cannot_inject_vxlan_frames_with_any_address() {
+    use_clear_text();
     let test = "container_cannot_inject_vxlan_frames_with_any_address";
     let Some(lab) = Lab::new(test, 4) else { return };
     let daemons = members(&lab, 3);
@@ -192,6 +217,7 @@ fn container_cannot_inject_vxlan_frames_with_any_address() {
 
 #[test]
 fn the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers() {
+    use_clear_text();
     let test =
         "the_filter_against_forged_vxlan_frames_is_restored_when_a_host_restarts_without_peers";
     let Some(lab) = Lab::new(test, 3) else { return };

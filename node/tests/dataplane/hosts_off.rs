@@ -12,7 +12,7 @@ use netnode_api::{
 
 use crate::{
     daemon::{Daemon, addresses, cluster, serving, until, until_known, until_slowly},
-    lab::{Lab, by_hand},
+    lab::Lab,
     ping::answers,
     small_disk::SmallDisk,
     talk::{Call, serve_as},
@@ -140,7 +140,7 @@ fn healed_partition_merges_ingress_networks_and_replaces_a_duplicate_vni() {
     let Some(lab) = Lab::new(test, 2) else { return };
     let daemons = cluster(&lab, 2);
     until_stocked(&daemons[1], &lab);
-    by_hand(&lab.hosts[1].namespace, "ip route add blackhole 192.0.2.1");
+    lab.set_connected(1, false);
     for daemon in &daemons {
         until_alive(daemon, 1);
     }
@@ -159,7 +159,7 @@ fn healed_partition_merges_ingress_networks_and_replaces_a_duplicate_vni() {
         daemon.attach(name, "first", &sandbox);
         sandboxes.push(sandbox);
     }
-    by_hand(&lab.hosts[1].namespace, "ip route del blackhole 192.0.2.1");
+    lab.set_connected(1, true);
     for daemon in &daemons {
         until_slowly("one ingress network is left, and no conflict", || {
             let all = daemon.ask(daemon.client.networks()).unwrap();

@@ -160,7 +160,7 @@ fn drained_backends_get_no_new_connections() {
     site.daemons[0].ask(site.daemons[0].client.remove_service("api")).unwrap();
     // Without published ports the mesh is removed.
     for host in 0..usize::from(HOSTS) {
-        until("the link goes", || links(site.host(host)) == ["lo", "eth0"]);
+        until("the link goes", || links(site.host(host)) == ["lo", "eth0", "nn-wg"]);
     }
 }
 
@@ -334,11 +334,11 @@ fn existing_firewall_is_reported_and_the_suggested_rules_fix_ingress() {
             nft(&format!("{chain} {{ type filter hook {hook} priority 0 ; policy drop ; }}"));
             nft(&format!("add rule inet filter {hook} ct state established,related accept"));
         }
-        // Allow what an administrator would for netnode: the gossip port, the VXLAN port and IPv6 neighbour discovery.
+        // Allow what an administrator would for netnode: its two ports, the tunnel and IPv6 neighbour discovery.
         nft("add rule inet filter input iifname lo accept");
-        nft("add rule inet filter input udp dport 7117 accept");
+        nft("add rule inet filter input iifname nn-wg accept");
         nft("add rule inet filter input tcp dport 7117 accept");
-        nft("add rule inet filter input udp dport 4789 accept");
+        nft("add rule inet filter input udp dport 7941 accept");
         nft("add rule inet filter input meta l4proto ipv6-icmp accept");
     }
     create(&site, &["tcp"], CreateService::default());

@@ -10,7 +10,7 @@ use netnode_plan::records::Family;
 
 use crate::{
     attacks::{HIGH, LOW},
-    daemon::{Daemon, addresses, members, members_over, until, until_known},
+    daemon::{Daemon, addresses, members, members_over, until, until_known, use_clear_text},
     frames::Forgery,
     lab::{Lab, by_hand},
     ping::{HEADERS_V4, answers, assert_no_loss_during},
@@ -87,6 +87,7 @@ fn intrude(daemon: &Daemon, lab: &Lab, network: &str, port: u16, to: (&Path, &En
 
 #[test]
 fn encrypted_overlays_send_and_accept_no_clear_text() {
+    use_clear_text();
     let test = "encrypted_overlays_send_and_accept_no_clear_text";
     let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = members(&lab, 2);
@@ -145,6 +146,7 @@ fn encrypted_overlays_send_and_accept_no_clear_text() {
 
 #[test]
 fn unprivileged_users_cannot_inject_frames_into_an_encrypted_overlay() {
+    use_clear_text();
     let test = "unprivileged_users_cannot_inject_frames_into_an_encrypted_overlay";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V4).unwrap() {
@@ -170,6 +172,7 @@ fn unprivileged_users_cannot_inject_frames_into_an_encrypted_overlay() {
 /// Docker accepted clear text (CVE-2023-28840), also on overlays with a single endpoint (CVE-2023-28842).
 #[test]
 fn an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either() {
+    use_clear_text();
     let test = "an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either";
     let Some(lab) = Lab::new(test, 3) else { return };
     if !has_ipsec(Family::V4).unwrap() {
@@ -192,6 +195,7 @@ fn an_encrypted_overlay_with_one_endpoint_accepts_no_clear_text_either() {
 /// Docker sent clear text if the kernel lacked a module for its rules (CVE-2023-28841).
 #[test]
 fn no_cleartext_is_sent_when_keys_rules_or_policies_are_missing() {
+    use_clear_text();
     let test = "no_cleartext_is_sent_when_keys_rules_or_policies_are_missing";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V4).unwrap() {
@@ -222,6 +226,7 @@ fn no_cleartext_is_sent_when_keys_rules_or_policies_are_missing() {
 
 #[test]
 fn encryption_works_over_an_ipv6_underlay() {
+    use_clear_text();
     let test = "encryption_works_over_an_ipv6_underlay";
     let Some(lab) = Lab::new(test, 2) else { return };
     if !has_ipsec(Family::V6).unwrap() {

@@ -215,7 +215,7 @@ fn a_corrupt_state_file_is_renamed_and_ignored_unless_that_would_disconnect_cont
     assert_eq!(fs::read(path(&site, "founder.damaged")).unwrap(), [0; 64]);
     run(&site, 0, "endpoint detach app", 0, &[]);
     until("nothing is attached", || {
-        !crate::lab::links(site.host(0)).iter().any(|it| it.starts_with("nn-"))
+        !crate::lab::links(site.host(0)).iter().any(|it| it.starts_with("nn-") && it != "nn-wg")
     });
     site.daemons[0].kill();
     fs::write(path(&site, "endpoints.json"), [0; 64]).unwrap();

@@ -116,12 +116,12 @@ fn dockers_example(test: &str, parent: &str) {
     let second = daemons[1].attach_slowly("macnet41", "two", &two);
     assert!(second.addresses[0].starts_with("192.168.41."), "{second:?}");
     assert!(answers(&one, addresses(&second)[0], 1400));
-    assert_eq!(links(&lab.hosts[0].namespace).len() == 3, parent.contains('.'));
+    assert_eq!(links(&lab.hosts[0].namespace).len() == 4, parent.contains('.'));
     for (daemon, name) in daemons.iter().zip(["one", "two"]) {
         daemon.ask(daemon.client.detach_endpoint("macnet41", name)).unwrap();
     }
     for host in &lab.hosts {
-        assert_eq!(links(&host.namespace), ["lo", "eth0"]);
+        assert_eq!(links(&host.namespace), ["lo", "eth0", "nn-wg"]);
     }
 }
 

@@ -6,7 +6,7 @@ use std::{net::TcpListener, path::Path, thread};
 use crate::{
     access_commands::{attach, run},
     access_records::addresses_of,
-    daemon::until,
+    daemon::{until, use_clear_text},
     doctor::faults,
     lab::{by_hand, in_shell, inside},
     outbound::Site,
@@ -117,6 +117,7 @@ fn the_why_and_doctor_commands_identify_firewall_rules_that_drop_one_port_or_onl
 
 #[test]
 fn a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed() {
+    use_clear_text();
     let test = "a_dead_resolver_and_a_route_that_makes_a_peer_unreachable_are_diagnosed";
     let Some((site, resolver)) = online_site(test) else { return };
     attach(&site, 0, "app", "-n web");

@@ -20,8 +20,9 @@ use crate::{
 
 /// The first hosts run a netnode. The last one is outside of the cluster, without routes into its networks.
 pub(crate) struct Site {
-    pub(crate) lab: Lab,
+    /// Dropped before the lab, which then ends their tunnels.
     pub(crate) daemons: Vec<Daemon>,
+    pub(crate) lab: Lab,
 }
 
 impl Site {
@@ -35,7 +36,7 @@ impl Site {
         }
         serve(&lab.hosts[usize::from(hosts)].namespace, "[::]:80");
         let daemons = cluster(&lab, usize::from(hosts));
-        Some(Self { lab, daemons })
+        Some(Self { daemons, lab })
     }
 
     pub(crate) fn host(&self, number: usize) -> &Path {
@@ -94,7 +95,7 @@ fn bridge_allows_outbound_traffic_and_isolates_networks() {
         let network = if name == "mate" { "one" } else { name };
         site.daemons[0].ask(site.daemons[0].client.detach_endpoint(network, name)).unwrap();
     }
-    assert_eq!(links(site.host(0)), ["lo", "eth0"]);
+    assert_eq!(links(site.host(0)), ["lo", "eth0", "nn-wg"]);
     for network in ["one", "two", "shut"] {
         site.daemons[0].ask(site.daemons[0].client.remove_network(network)).unwrap();
     }
@@ -229,6 +230,6 @@ fn overlay_egress_leaves_through_each_endpoints_own_host() {
     for (network, name) in [("more", "here"), ("web", "mate"), ("shut", "shut")] {
         site.daemons[0].ask(site.daemons[0].client.detach_endpoint(network, name)).unwrap();
     }
-    assert_eq!(links(site.host(0)), ["lo", "eth0"]);
+    assert_eq!(links(site.host(0)), ["lo", "eth0", "nn-wg"]);
     assert_eq!(links(&here), ["lo"]);
 }

@@ -83,6 +83,20 @@ fn hosts_with_new_addresses_and_different_keys_find_each_other() {
 }
 
 #[test]
+fn a_host_that_was_off_meets_a_host_that_joined_meanwhile() {
+    let test = "a_host_that_was_off_meets_a_host_that_joined_meanwhile";
+    let Some(lab) = Lab::new(test, 3) else { return };
+    let mut desktop = found(&lab);
+    let mut laptop = join(&lab, 1, &desktop);
+    laptop.kill();
+    until_alive(&desktop, 1);
+    let _server = join(&lab, 2, &desktop);
+    desktop.kill();
+    laptop.start();
+    until_slowly("it has caught up", || laptop.ask(laptop.client.network("of-n2")).is_ok());
+}
+
+#[test]
 fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
     let test = "offline_host_rejoins_after_its_only_known_peer_was_replaced";
     let Some(lab) = Lab::new(test, 3) else { return };
@@ -98,7 +112,7 @@ fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
     rotate(&new);
     laptop.start();
     until_slowly("both say what to type", || {
-        warnings(&laptop).contains("netnode join TOKEN") && warnings(&new).contains("rejected by")
+        [&laptop, &new].map(warnings).iter().all(|it| it.contains("netnode join TOKEN"))
     });
     let advice = warnings(&new);
     assert!(advice.split(|c: char| !c.is_alphabetic()).all(|word| word != "leave"), "{advice}");
@@ -143,7 +157,9 @@ fn docker0s_address_is_never_advertised_as_the_hosts_address() {
     by_hand(namespace, "ip link add docker0 up type bridge");
     by_hand(namespace, "ip address add 172.17.0.1/16 dev docker0");
     by_hand(namespace, "ip -4 address flush dev eth0");
-    let daemon = found(&lab);
+    let mut daemon = host(&lab, 0);
+    daemon.once(&["init", "--no-encryption"]);
+    daemon.start();
     assert!(address(&daemon).starts_with("127.0.0.1:"), "{}", address(&daemon));
     daemon.create("overlay", "web", false);
     daemon.attach("web", "offline", &lab.namespace("offline"));

@@ -169,7 +169,7 @@ fn routed_networks_are_isolated_and_are_removed_completely() {
         until("the network is removed", || first.ask(first.client.remove_network(network)).is_ok());
     }
     until("the routers are removed", || {
-        (0..2).all(|host| links(site.host(host)) == ["lo", "eth0"])
+        (0..2).all(|host| links(site.host(host)) == ["lo", "eth0", "nn-wg"])
     });
 }
 

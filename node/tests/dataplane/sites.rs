@@ -8,7 +8,7 @@ use netnode_kernel::has_ipsec;
 use netnode_plan::records::Family;
 
 use crate::{
-    daemon::{Daemon, addresses, members_with, until},
+    daemon::{Daemon, addresses, members_with, until, use_clear_text},
     ipsec,
     lab::{Lab, by_hand},
     ping::answers,
@@ -35,6 +35,7 @@ fn sites(lab: &Lab) -> Vec<Daemon> {
             ("NETNODE_ADVERTISE_FURTHER", private),
         ]
     });
+    use_clear_text();
     let daemons = members_with(lab, &variables[..lab.hosts.len()]);
     let hosts: Vec<&Path> = lab.hosts.iter().map(|host| &*host.namespace).collect();
     let peer = format!("ip link add eth1 type veth peer name eth1 netns {}", daemons[1].pid());

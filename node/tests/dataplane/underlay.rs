@@ -1,87 +1,21 @@
-//! Tests what the diagnoses say about hosts at public addresses and behind NAT, in a cluster without WireGuard. The
-//! addresses exist only in the lab's namespaces.
+//! Tests what the diagnoses say about hosts behind NAT, in a cluster without WireGuard. The addresses exist only in the
+//! lab's namespaces.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use netdb_tests::effort::few_or_many;
-use netnode_api::{
-    doctor::{Cause, Finding, WIREGUARD_ON},
-    networks::CreateNetwork,
-};
+use netnode_api::doctor::{Cause, WIREGUARD_ON};
 
 use crate::{
-    daemon::{Daemon, members_advertising, until, until_known},
-    doctor::{first, netdbctl, typed},
+    daemon::{Daemon, members_advertising, use_clear_text},
+    doctor::first,
     lab::{Lab, by_hand},
 };
-
-const PUBLIC: [&str; 2] = ["11.0.1.1:7117", "11.0.1.2:7117"];
-
-/// Starts two hosts in one public IPv4 subnet, as at a hosting provider.
-pub(crate) fn public_hosts(lab: &Lab) -> Vec<Daemon> {
-    for (host, number) in lab.hosts.iter().zip(1..) {
-        by_hand(&host.namespace, &format!("ip address add 11.0.1.{number}/24 dev eth0"));
-    }
-    members_advertising(lab, &PUBLIC)
-}
-
-pub(crate) fn has_note(daemon: &Daemon) -> bool {
-    daemon.ask(daemon.client.findings()).unwrap().iter().any(Finding::is_unencrypted_traffic)
-}
 
 fn run_all(namespace: &Path, commands: &[&str]) {
     for command in commands {
         by_hand(namespace, command);
     }
-}
-
-#[test]
-fn unencrypted_traffic_to_a_public_address_is_a_note_that_keeps_health_checks_passing() {
-    let test = "unencrypted_traffic_to_a_public_address_is_a_note_that_keeps_health_checks_passing";
-    let Some(lab) = Lab::new(test, 2) else { return };
-    let mut daemons = public_hosts(&lab);
-    let daemon = &daemons[1];
-    let (code, said) = typed(&lab, 1, daemon, &[]);
-    assert!(code == 0 && said.contains("note setting: container traffic to host "), "{said}");
-    assert!(said.ends_with("; container traffic is not encrypted\n"), "{said}");
-    let (code, said) = netdbctl(&lab, 1, daemon, &["status"]);
-    assert!(code == 0 && said.contains("address 11.0.1.1 is not encrypted"), "{said}");
-    assert!(said.contains("faults     0") && !said.contains("\nwarning"), "{said}");
-    assert_eq!(daemon.ask(daemon.client.status()).unwrap().warnings, [""; 0]);
-
-    for (name, encrypted) in [("vault", true), ("web", false)] {
-        let options = [("encrypted".to_owned(), encrypted.to_string())].into();
-        let (name, driver) = (name.to_owned(), "overlay".to_owned());
-        let network = CreateNetwork { name, driver, options, ..CreateNetwork::default() };
-        until("it is created", || {
-            daemons[0].ask(daemons[0].client.create_network(&network)).is_ok()
-        });
-        until_known(&daemons, &network.name);
-        assert_eq!(has_note(daemon), !encrypted);
-    }
-
-    let (daemon, file) = (&mut daemons[0], tempfile::NamedTempFile::new().unwrap());
-    daemon.stop();
-    daemon.add_flags(&["--config", file.path().to_str().unwrap()]);
-    daemon.start();
-    until("the other host is known", || has_note(daemon));
-    fs::write(file.path(), "warn_unencrypted = false\n").unwrap();
-    daemon.ask(daemon.client.reload()).unwrap();
-    assert!(!has_note(daemon));
-}
-
-#[test]
-fn a_public_address_inside_a_vpn_gets_no_note_about_unencrypted_traffic() {
-    let test = "a_public_address_inside_a_vpn_gets_no_note_about_unencrypted_traffic";
-    let Some(lab) = Lab::new(test, 2) else { return };
-    let daemons = public_hosts(&lab);
-    let host = &lab.hosts[0].namespace;
-    run_all(host, &["ip tuntap add vpn0 mode tun", "ip link set vpn0 up"]);
-    assert!(has_note(&daemons[0]));
-    by_hand(host, "ip route add 11.0.1.2 dev vpn0");
-    assert!(!has_note(&daemons[0]));
-    by_hand(host, "ip route delete 11.0.1.2 dev vpn0");
-    until("the note returns", || has_note(&daemons[0]));
 }
 
 /// Starts a public host, and a host behind the NAT router that the lab's second host becomes.
@@ -110,7 +44,8 @@ pub(crate) fn behind_nat(lab: &mut Lab) -> Vec<Daemon> {
         ],
     );
     lab.hosts[1].namespace = home;
-    members_advertising(lab, &[PUBLIC[0], "192.168.1.2:7117"])
+    use_clear_text();
+    members_advertising(lab, &["11.0.1.1:7117", "192.168.1.2:7117"])
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::{fs, path::Path, process::Command};
 use netdb_tests::skips;
 
 use crate::{
-    daemon::{Daemon, addresses, members_advertising, until, until_known},
+    daemon::{Daemon, addresses, members_advertising, until, until_known, use_clear_text},
     lab::{Lab, by_hand, inside},
     names::short,
     ping::answers,
@@ -64,6 +64,7 @@ fn containers_connect_over_wg_quick_and_tailscale_routing_rules() {
         by_hand(host, rule);
     }
     wg_quick("up", "");
+    use_clear_text();
     let mut daemons = members_advertising(&lab, &["100.64.0.1:7117", "100.64.0.2:7117"]);
     daemons[0].create("overlay", "web", false);
     until_known(&daemons, "web");

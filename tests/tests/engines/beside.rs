@@ -121,7 +121,8 @@ async fn dockers_firewall_passes_traffic_of_netnode_networks() {
     .unwrap();
     assert!(rules("DOCKER-USER").await.contains("--comment netnode"));
     // netnode must remove its rule from `DOCKER-USER` when the last endpoint that needs the rule is detached, and
-    // Docker must keep working.
+    // Docker must keep working. A host with WireGuard keeps the rule for the traffic that it relays.
+    node.netdbctl(&["wireguard", "off"]).await.unwrap().succeeded().unwrap();
     for name in ["ours", "both"] {
         let detach = ["endpoint", "detach", "--network", "web", "--name", name];
         node.netdbctl(&detach).await.unwrap().succeeded().unwrap();

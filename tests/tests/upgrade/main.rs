@@ -13,6 +13,7 @@
 #![cfg(target_os = "linux")]
 
 mod docker_rollback;
+mod encryption;
 mod load;
 mod protocols;
 mod rules;

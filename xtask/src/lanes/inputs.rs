@@ -19,7 +19,7 @@ pub(crate) const SIMULATOR: Input = Input::Files(&["sim", "docs/images/*.svg"]);
 pub(crate) const FUZZ_TARGETS: Input = Input::Files(&["fuzz"]);
 pub(crate) const DAEMON_TESTS: Input = Input::Files(&["node/tests/daemon", "netdb/embedded/tests"]);
 pub(crate) const DATAPLANE_TESTS: Input =
-    Input::Files(&["node/tests/dataplane", "docs/guides/publish-service.md"]);
+    Input::Files(&["node/tests/dataplane", "node/tunnel/tests", "docs/guides/publish-service.md"]);
 pub(crate) const END_TO_END_TESTS: Input = Input::Files(&[
     "tests/tests/e2e",
     "README.md",

@@ -13,7 +13,7 @@ use crate::{
 
 /// The test binaries with lanes of their own. The lane `unit` runs all others, so no test can be forgotten.
 const OTHER_BINARIES: &str =
-    "binary(/^(tidy|daemon|loopback|dataplane|e2e|engines|kubernetes|upgrade)$/)";
+    "binary(/^(tidy|daemon|loopback|dataplane|tunnel|e2e|engines|kubernetes|upgrade)$/)";
 /// The nextest filter for the mutation test, which rebuilds the simulator with deliberate bugs.
 pub(super) const MUTATION_TEST: &str = "test(=the_simulator_detects_mutations_of_the_cores)";
 /// Name prefixes of the basic data plane tests, which even a quick run includes. They need only the tools that the demo
@@ -125,9 +125,8 @@ pub(super) const DATAPLANE: Lane = Lane {
             return Ok(Verdict::Skipped(format!("{why:#}")));
         }
         tools::clients(shell);
-        let left_to_vm = "test(/^wireguard::(devices|direct|exposure|recovery|relayed)::/)";
         let sample = starting_with(SAMPLE_TESTS);
-        nextest::run(shell, &format!("binary(dataplane) - {left_to_vm} - {sample}"))?;
+        nextest::run(shell, &format!("binary(dataplane) - {sample} | binary(tunnel)"))?;
         let filter = format!("binary(dataplane) & {}", starting_with(USER_NAMESPACE_TESTS));
         shell.run(nextest::command(shell, &filter)?.arg(USER_NAMESPACE_RUNNER))?;
         Ok(Verdict::Passed)

@@ -35,6 +35,7 @@ const RUN_SCRIPT: &str = "tests/vm/run";
 const DATAPLANE: &str = "dataplane";
 const ENGINES: &str = "engines";
 const END_TO_END: &str = "e2e";
+const TUNNEL: &str = "tunnel";
 
 /// The options for a test that no boot of the lane includes.
 const DEFAULT_OPTIONS: &str = "-t 1200";
@@ -57,7 +58,7 @@ const BOOTS: &[Boot] = &[
         size: Size::Ci,
         options: "-t 540",
         binary: DATAPLANE,
-        tests: &["ipsec::encrypted_overlays_send", "wireguard::direct"],
+        tests: &["ipsec::encrypted_overlays_send", "wireguard::clear_text::a_host_with_the_kernel"],
     },
     Boot {
         size: Size::Ci,
@@ -81,6 +82,7 @@ const BOOTS: &[Boot] = &[
             "firewall_tests::the_advice",
         ],
     },
+    Boot { size: Size::Ci, options: "-t 540 -d bullseye", binary: TUNNEL, tests: &["traffic::"] },
     Boot { size: Size::Ci, options: "-t 540", binary: END_TO_END, tests: &["pages::devices"] },
     Boot {
         size: Size::Ci,
@@ -117,6 +119,12 @@ const BOOTS: &[Boot] = &[
         options: "-t 1200",
         binary: DATAPLANE,
         tests: &["wireguard::device_life", "wireguard::home_lines"],
+    },
+    Boot {
+        size: Size::Long,
+        options: "-t 1200",
+        binary: DATAPLANE,
+        tests: &["wireguard::clear_text", "wireguard::direct", "wireguard::pairs"],
     },
     Boot {
         size: Size::Long,
@@ -255,8 +263,9 @@ mod tests {
     fn a_single_test_boots_the_kernels_that_the_lane_uses_for_it() {
         let options = |test, is_long| Vec::from_iter(options_for(DATAPLANE, test, is_long));
         assert_eq!(options("without_v6::a_test", false), ["-t 540 -k ipv6.disable=1"]);
-        assert_eq!(options("wireguard::direct::a_test", false), ["-t 540"]);
-        assert_eq!(options("wireguard::direct::a_test", true), ["-t 3000 -d bullseye", "-t 540"]);
+        let ipsec = "ipsec::encrypted_overlays_send";
+        assert_eq!(options(ipsec, false), ["-t 540"]);
+        assert_eq!(options(ipsec, true), ["-t 1200", "-t 3000 -d bullseye", "-t 540"]);
         assert_eq!(options("wireguard::rejoin::a_test", false), ["-t 1200"]);
         assert_eq!(
             options("access_overlay::an_endpoint_is_disconnected_while", false),

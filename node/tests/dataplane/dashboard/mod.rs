@@ -22,7 +22,6 @@ use crate::{
     doctor::{netdbctl, typed},
     lab::{Lab, by_hand, inside},
     talk::ask,
-    underlay::public_hosts,
 };
 
 const ENTER: &str = "\u{e007}";
@@ -191,19 +190,6 @@ fn the_dashboard_lists_services_and_hides_netnodes_internal_networks() {
     browser.screen((1280, 700), LIGHT);
     browser.picture("closed");
     home_cluster(&browser, &opened.url);
-}
-
-#[test]
-fn the_dashboard_headline_says_that_traffic_is_not_encrypted() {
-    let test = "the_dashboard_headline_says_that_traffic_is_not_encrypted";
-    let Some((lab, browser)) = start(test, 2) else { return };
-    let daemons = public_hosts(&lab);
-    let opened = daemons[0].ask(daemons[0].client.open_dashboard(0)).unwrap();
-    browser.screen(DESK, LIGHT);
-    browser.open(&opened.url);
-    let headline = "No faults, but container traffic is not encrypted";
-    shows(&browser, &[headline, "from hosts n0 and n1", "ufw allow 7941/udp", "warn_unencrypted"]);
-    browser.picture("unencrypted");
 }
 
 /// Checks host access, a keep-alive connection, Docker's ports and a host that was shut down.

@@ -41,8 +41,9 @@ pub(super) const SERVICES: [(&str, &str, u16); 4] = [
 
 /// The first hosts run a netnode; the last one is a neighbour outside of the cluster.
 pub(super) struct Site {
-    pub(super) lab: Lab,
+    /// Dropped before the lab, which then ends their tunnels.
     pub(super) daemons: Vec<Daemon>,
+    pub(super) lab: Lab,
     /// Each member's namespace and received datagrams.
     pub(super) places: BTreeMap<Member, (PathBuf, Received)>,
     pub(super) cut_off: Option<usize>,

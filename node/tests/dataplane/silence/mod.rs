@@ -5,7 +5,7 @@
 //! The probe reads these sockets after [`queues`] has shown that the kernel no longer holds the packets anywhere. So a
 //! packet that arrives late, in an unexpected namespace, or without a reply is still noticed.
 //!
-//! WireGuard and IPsec can pass packets to worker threads, which [`queues`] can't see. Where a probe could take such a
+//! The kernel's WireGuard and IPsec can pass packets to worker threads, which [`queues`] can't see. Where a probe could take such a
 //! path, send a marker along the same path before you ask for the probe's fate.
 
 pub(crate) mod queues;

@@ -1,10 +1,11 @@
 //! Waits until the kernel has delivered or dropped the packets that were sent before.
 //!
-//! Between namespaces, a packet can wait in two kinds of queues:
+//! Between namespaces, a packet can wait in three kinds of queues:
 //!
 //! - Each hop appends the packet to a receive queue, which [`backlogs`] drains.
 //! - A packet waits in a neighbour entry while that entry is `INCOMPLETE`. The kernel sends the packet when the neighbour
 //!   answers, and drops the packet when the entry becomes `FAILED`.
+//! - A packet waits for `netnode-tunnel`, until that process goes back to sleep.
 //!
 //! The links of the lab have no queueing discipline. A test that adds one must not rely on this module.
 
@@ -16,7 +17,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use netdb_tests::backlogs;
+use netdb_tests::{backlogs, tunnels};
 use nix::libc;
 use socket2::{Domain, Socket, Type};
 
@@ -55,9 +56,18 @@ pub(super) fn drain(tables: &[&Neighbours]) {
     }
 }
 
-/// Waits until every CPU has processed the packets in its receive queues.
+/// Waits until every CPU and every userspace tunnel has processed the packets in its receive queues.
 pub(crate) fn drain_backlogs() {
+    /// A request and its reply each pass through two tunnels, or twice as many with the routing mesh.
+    const MAX_TUNNEL_HOPS: usize = 8;
     backlogs::drain().unwrap();
+    let all = tunnels::of_test();
+    for _ in (0..MAX_TUNNEL_HOPS).filter(|_| !all.is_empty()) {
+        for tunnel in &all {
+            until("the tunnel is idle", || !tunnels::is_busy(*tunnel));
+        }
+        backlogs::drain().unwrap();
+    }
 }
 
 /// The incomplete entries, each with the index of its table and with its count of probes.

@@ -12,7 +12,7 @@ use netnode_api::{
     networks::{CreateNetwork, REPLACES_LABEL},
 };
 
-use super::site::{Router, behind, findings, lab, router};
+use super::site::{Router, behind, findings, lab_with_module, router};
 use crate::{
     daemon::{Daemon, addresses, cluster, until, until_known, until_slowly},
     doctor::netdbctl_with_errors,
@@ -26,7 +26,7 @@ use crate::{
 fn a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host() {
     let test =
         "a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_changes_host";
-    let Some(lab) = lab(test, 3) else { return };
+    let Some(lab) = lab_with_module(test, 3) else { return };
     let mut site = Site::new(&lab);
     let [shop, blog] = ["shop", "blog"].map(|network| site.start_db(network));
     let mut laptop = site.device("laptop", 2, "--network blog");
@@ -63,7 +63,8 @@ fn a_wireguard_client_keeps_its_key_when_networks_are_added_or_replaced_or_it_ch
 
 #[test]
 fn a_removed_wireguard_client_stays_removed_after_a_backup_is_restored() {
-    let Some(lab) = lab("a_removed_wireguard_client_stays_removed_after_a_backup_is_restored", 3)
+    let Some(lab) =
+        lab_with_module("a_removed_wireguard_client_stays_removed_after_a_backup_is_restored", 3)
     else {
         return;
     };

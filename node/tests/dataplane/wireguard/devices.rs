@@ -8,7 +8,7 @@ use std::{
 
 use netnode_api::devices::DeviceConfig;
 
-use super::site::{Router, batch, behind, found, lab, router, until_path};
+use super::site::{Router, batch, behind, found, lab_with_module, router, until_path};
 use crate::{
     daemon::{Daemon, addresses, until, until_known, until_slowly},
     doctor::netdbctl_with_errors,
@@ -22,9 +22,10 @@ use crate::{
 
 #[test]
 fn wireguard_client_devices_reach_only_the_network_that_they_were_added_to() {
-    let Some(lab) =
-        lab("wireguard_client_devices_reach_only_the_network_that_they_were_added_to", 3)
-    else {
+    let Some(lab) = lab_with_module(
+        "wireguard_client_devices_reach_only_the_network_that_they_were_added_to",
+        3,
+    ) else {
         return;
     };
     let mut site = Site::new(&lab);

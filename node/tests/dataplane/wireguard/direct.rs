@@ -14,7 +14,7 @@ use netnode_api::wireguard::Stage;
 use tempfile::NamedTempFile;
 
 use super::site::{
-    Router, behind, found, lab, outage, plug, private_hosts_file, renumber, router, until_path,
+    Router, behind, found, outage, plug, private_hosts_file, renumber, router, until_path,
     until_well, way,
 };
 use crate::{
@@ -30,7 +30,7 @@ const CLOUD_NAME: &str = "cloud.example.org";
 #[test]
 fn hosts_establish_and_recover_direct_paths_through_nat() {
     let test = "hosts_establish_and_recover_direct_paths_through_nat";
-    let Some(lab) = lab(test, 3) else { return };
+    let Some(lab) = Lab::new(test, 3) else { return };
     let (strict, open) = (router(&lab, 1, Router::Strict), router(&lab, 2, Router::Open));
     let hosts = [(strict, "home", 2), (strict, "laptop", 3), (open, "work", 4)];
     let hosts = hosts.map(|(router, name, last)| (behind(&lab, router, name, last), name));
@@ -93,8 +93,7 @@ impl Cloud {
         until_path(member, &self.daemon, "direct");
         until_slowly("a host without its file is back", || {
             let hosts = self.daemon.ask(self.daemon.client.wireguard()).unwrap().hosts;
-            let own = member.ask(member.client.status()).unwrap().address;
-            own.starts_with("24") && hosts.iter().all(|host| host.is_up && host.stage == Stage::On)
+            hosts.iter().all(|host| host.is_up && host.stage == Stage::On)
         });
     }
 

@@ -13,10 +13,10 @@ use netnode_api::{
     services::CreateService,
 };
 
-use super::site::{Router, batch, behind, findings, found, join, lab, router, until_path};
+use super::site::{Router, batch, behind, findings, found, join, router, until_path};
 use crate::{
     daemon::{addresses, serving, until, until_known, until_slowly},
-    lab::{by_hand, inside},
+    lab::{Lab, by_hand, inside},
     ping::answers,
     talk::{ask, serve},
 };
@@ -24,11 +24,15 @@ use crate::{
 #[test]
 fn only_the_path_that_loses_large_packets_gets_a_lower_mtu() {
     let test = "only_the_path_that_loses_large_packets_gets_a_lower_mtu";
-    let Some(lab) = lab(test, 3) else { return };
+    let Some(lab) = Lab::new(test, 3) else { return };
     let (at_cloud, line) = (&lab.hosts[0].namespace, router(&lab, 2, Router::Strict));
     let rule = "chain lose { type filter hook forward priority 0; meta length > 1400 drop; }";
     batch(line, "nft", &format!("table ip line {{ {rule}; }}"));
     let at_home = behind(&lab, line, "home", 2);
+    // Unlike a cable, a veth pair would pass a batch of datagrams to the router as one large packet.
+    for host in [at_cloud, &at_home] {
+        by_hand(host, "ip link set eth0 gso_max_segs 1");
+    }
     let (cloud, token) = found(at_cloud, "cloud");
     cloud.create("overlay", "web", false);
     let [home, office] = [(&at_home, "home"), (&lab.hosts[1].namespace, "office")]
@@ -68,7 +72,9 @@ fn transfer(from: &Path, (to, address): (&Path, IpAddr)) {
 
 #[test]
 fn an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host() {
-    let Some(lab) = lab("an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host", 3) else { return };
+    let Some(lab) = Lab::new("an_ipv6_client_reaches_a_backend_on_an_ipv4_only_host", 3) else {
+        return;
+    };
     let at_home = behind(&lab, router(&lab, 2, Router::Strict), "home", 2);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let home = join(&at_home, "home", &token, "192.0.2.1");

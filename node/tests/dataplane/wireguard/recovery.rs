@@ -4,17 +4,19 @@
 use std::fs;
 
 use super::site::{
-    Router, batch, behind, findings, found, join, lab, private_hosts_file, renumber, router,
-    until_path, way,
+    Router, batch, behind, findings, found, join, private_hosts_file, renumber, router, until_path,
+    way,
 };
 use crate::{
     daemon::{Daemon, until, until_slowly},
-    lab::by_hand,
+    lab::{Lab, by_hand},
 };
 
 #[test]
 fn host_behind_nat_reconnects_after_an_uplink_outage() {
-    let Some(lab) = lab("host_behind_nat_reconnects_after_an_uplink_outage", 2) else { return };
+    let Some(lab) = Lab::new("host_behind_nat_reconnects_after_an_uplink_outage", 2) else {
+        return;
+    };
     let strict = router(&lab, 1, Router::Strict);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let home = join(&behind(&lab, strict, "home", 2), "home", &token, "192.0.2.1");
@@ -38,7 +40,7 @@ fn host_behind_nat_reconnects_after_an_uplink_outage() {
 #[test]
 fn host_that_lost_its_state_file_still_finds_the_public_host_by_name() {
     let test = "host_that_lost_its_state_file_still_finds_the_public_host_by_name";
-    let Some(lab) = lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let hosts_file = private_hosts_file("192.0.2.1 cloud.example.org\n");
     let at = behind(&lab, router(&lab, 1, Router::Strict), "home", 2);
     let (cloud, token) = found(&lab.hosts[0].namespace, "cloud");
@@ -58,7 +60,7 @@ fn host_that_lost_its_state_file_still_finds_the_public_host_by_name() {
 #[test]
 fn hosts_that_lose_their_state_file_before_the_first_start_use_wireguard() {
     let test = "hosts_that_lose_their_state_file_before_the_first_start_use_wireguard";
-    let Some(lab) = lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let start_without_file = |host: usize, name, command: &[&str]| {
         let mut daemon = Daemon::anywhere(&lab.hosts[host].namespace, name);
         let output = daemon.once(command);
@@ -71,14 +73,16 @@ fn hosts_that_lose_their_state_file_before_the_first_start_use_wireguard() {
         });
         (daemon, output)
     };
-    let (one, token) = start_without_file(0, "one", &["init", "--wireguard"]);
+    let (one, token) = start_without_file(0, "one", &["init"]);
     let (two, _) = start_without_file(1, "two", &["join", &token, "192.0.2.1:7117"]);
     until_path(&one, &two, "direct");
 }
 
 #[test]
 fn hosts_of_one_lan_find_each_other_with_new_addresses() {
-    let Some(lab) = lab("hosts_of_one_lan_find_each_other_with_new_addresses", 1) else { return };
+    let Some(lab) = Lab::new("hosts_of_one_lan_find_each_other_with_new_addresses", 1) else {
+        return;
+    };
     let strict = router(&lab, 0, Router::Strict);
     let hosts = [("one", 2), ("two", 3)].map(|(name, last)| behind(&lab, strict, name, last));
     let (mut one, token) = found(&hosts[0], "one");
@@ -104,7 +108,7 @@ fn hosts_of_one_lan_find_each_other_with_new_addresses() {
 #[test]
 fn public_hosts_use_their_private_network_whenever_it_works() {
     let test = "public_hosts_use_their_private_network_whenever_it_works";
-    let Some(lab) = lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let [first, second] = [0, 1].map(|host| &lab.hosts[host].namespace);
     by_hand(
         first,
@@ -118,7 +122,7 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
         daemon.set("NETNODE_WIREGUARD_MTU", "1300");
         daemon
     });
-    let token = one.once(&["init", "--wireguard"]);
+    let token = one.once(&["init"]);
     one.start();
     two.once(&["join", &token, "192.0.2.1:7117"]);
     two.start();
@@ -133,7 +137,7 @@ fn public_hosts_use_their_private_network_whenever_it_works() {
 #[test]
 fn a_port_forwarded_host_is_reached_directly_on_its_lan_and_leave_warns_of_losing_it() {
     let test = "a_port_forwarded_host_is_reached_directly_on_its_lan_and_leave_warns_of_losing_it";
-    let Some(lab) = lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let [home, office] = [0, 1].map(|host| router(&lab, host, Router::Strict));
     let forwarding = "add chain ip router pre { type nat hook prerouting priority -100; }
         add rule ip router pre ip daddr 192.0.2.1 udp dport 7941 dnat to 192.168.1.2

@@ -1,12 +1,16 @@
 //! Tests `netnode join` on an existing member that can't reach any other member.
 
-use super::site::{found, join, lab, renumber, until_path};
-use crate::{daemon::until, hosts_off::warnings, lab::by_hand};
+use super::site::{found, join, renumber, until_path};
+use crate::{
+    daemon::until,
+    hosts_off::warnings,
+    lab::{Lab, by_hand},
+};
 
 #[test]
 fn rerunning_join_reconnects_a_member_after_the_public_hosts_address_has_changed() {
     let test = "rerunning_join_reconnects_a_member_after_the_public_hosts_address_has_changed";
-    let Some(lab) = lab(test, 2) else { return };
+    let Some(lab) = Lab::new(test, 2) else { return };
     let (mut cloud, token) = found(&lab.hosts[0].namespace, "cloud");
     let mut laptop = join(&lab.hosts[1].namespace, "laptop", &token, "192.0.2.1");
     until_path(&laptop, &cloud, "direct");

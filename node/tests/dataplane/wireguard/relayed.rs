@@ -8,8 +8,8 @@ use std::{
 use netnode_api::{doctor::Cause, evict::Evict, networks::CreateNetwork, services::CreateService};
 
 use super::site::{
-    Router, batch, behind, findings, found, join, lab, outage, renumber, router, until_path,
-    until_well,
+    Router, batch, behind, findings, found, join, lab_with_module, outage, renumber, router,
+    until_path, until_well,
 };
 use crate::{
     daemon::{Daemon, addresses, serving, until, until_known},
@@ -30,7 +30,7 @@ const CLOUD: &str = "table ip cloud {
 #[test]
 fn containers_behind_two_nats_stay_connected_through_a_relay() {
     let test = "containers_behind_two_nats_stay_connected_through_a_relay";
-    let Some(lab) = lab(test, 4) else { return };
+    let Some(lab) = lab_with_module(test, 4) else { return };
     let at_home = behind(&lab, router(&lab, 2, Router::Strict), "home", 2);
     let at_work = behind(&lab, router(&lab, 3, Router::Random), "work", 2);
     batch(&lab.hosts[0].namespace, "nft", CLOUD);
@@ -70,7 +70,7 @@ fn containers_behind_two_nats_stay_connected_through_a_relay() {
     for at in [&at_home, &lab.hosts[0].namespace, &lab.hosts[1].namespace] {
         until("its peer is gone", || by_hand(at, "wg show nn-wg peers").lines().count() == 2);
     }
-    let relay = inside(&cloud);
+    let relay = cloud.tunnel_address();
     let probe = Probe::ping(&at_work, relay, 56);
     // A successful ping through the relay's WireGuard interface proves that the earlier probe has been processed. The
     // evicted host can't get a reply, so a remaining member sends the ping.
@@ -100,12 +100,8 @@ fn talk(lab: &Lab, home: &Daemon, work: &Daemon) -> (std::path::PathBuf, IpAddr,
         until("large packets pass", || answers(&near, address, 3_000));
     }
     until("the name is known", || short(&near, "far A").len() == 1);
-    // The published port answers both the home router and another member, which uses the address that `netdbctl
-    // members` shows.
-    let inside_home = format!("{}:8080", inside(home));
-    for (from, to) in [(&lab.hosts[2], "192.168.1.2:8080"), (&lab.hosts[1], &inside_home)] {
-        until("the port answers", || Call::to(&from.namespace, to.parse().unwrap()).is_ok());
-    }
+    let published = "192.168.1.2:8080".parse().unwrap();
+    until("the port answers", || Call::to(&lab.hosts[2].namespace, published).is_ok());
     let call = Call::to(&near, SocketAddr::new(vip, 80)).unwrap();
     (near, addresses(&there)[0], call)
 }
@@ -168,7 +164,7 @@ fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     let probe = Probe::datagram(at_home, &Flow::to(at_home, "192.0.2.4:9".parse().unwrap()));
     // Ping the relay after the probe. WireGuard keeps a peer's packets in order, so a reply proves that the relay has
     // handled the probe.
-    until("the marker is answered", || answers(at_home, inside(cloud), 56));
+    until("the marker is answered", || answers(at_home, cloud.tunnel_address(), 56));
     assert_eq!(probe.fate(), Fate::Blocked);
     by_hand(at_home, "ip route del 192.0.2.4 dev nn-wg");
     home.start();
@@ -182,7 +178,7 @@ fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     until("the neighbour reaches the host", || ask(neighbour, "192.168.1.2:9").is_some());
     let counting = "table ip spy { chain in { type filter hook input priority 0; iifname eth0 ip saddr 244.0.0.0/6 counter; }; }";
     batch(at_home, "nft", counting);
-    let forged = inside(cloud);
+    let forged = cloud.tunnel_address();
     batch(
         neighbour,
         "ip",
@@ -191,9 +187,4 @@ fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     assert!(is_silent(neighbour, "192.168.1.2".parse().unwrap()));
     batch(neighbour, "ip", &format!("address del {forged}/32 dev lan"));
     assert!(by_hand(at_home, "nft list table ip spy").contains("counter packets 0 "));
-}
-
-/// The address of a host inside of WireGuard.
-fn inside(daemon: &Daemon) -> IpAddr {
-    daemon.ask(daemon.client.status()).unwrap().address.parse::<SocketAddr>().unwrap().ip()
 }

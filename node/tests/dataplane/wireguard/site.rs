@@ -32,10 +32,10 @@ pub(super) enum Router {
 }
 
 /// Creates a lab, or reports a skipped test and returns `None` if the kernel lacks WireGuard.
-pub(super) fn lab(test: &str, hosts: u8) -> Option<Lab> {
+pub(super) fn lab_with_module(test: &str, hosts: u8) -> Option<Lab> {
     let lab = Lab::new(test, hosts)?;
     if !has_wireguard(&lab) {
-        skips::left_to_vm(test, "this machine has no WireGuard");
+        skips::left_to_vm(test, "this machine has no WireGuard module");
         return None;
     }
     Some(lab)
@@ -116,7 +116,7 @@ pub(super) fn private_hosts_file(lines: &str) -> NamedTempFile {
 /// Creates a cluster, and returns its first host and the token.
 pub(super) fn found(namespace: &Path, name: &str) -> (Daemon, String) {
     let mut daemon = Daemon::anywhere(namespace, name);
-    let token = daemon.once(&["init", "--wireguard"]);
+    let token = daemon.once(&["init"]);
     daemon.start();
     (daemon, token)
 }

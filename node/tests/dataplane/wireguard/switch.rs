@@ -9,14 +9,16 @@ use netnode_api::{
     wireguard::{Stage, SwitchWireGuard},
 };
 
-use super::site::{batch, has_wireguard, lab, until_well};
+use nix::mount::{MsFlags, mount};
+
+use super::site::{batch, found, has_wireguard, until_well};
 use crate::{
-    daemon::{Daemon, addresses, members_with, until, until_known, until_slowly},
+    daemon::{Daemon, addresses, members_with, until, until_known, until_slowly, use_clear_text},
     doctor::faults,
     lab::{Lab, by_hand, inside, links},
     ping::answers,
     talk::{Call, serve_as},
-    underlay::{behind_nat, has_note},
+    underlay::behind_nat,
 };
 
 const ANYWHERE: [(&str, &str); 2] =
@@ -57,8 +59,9 @@ fn without_last(daemons: &mut [Daemon]) {
 #[test]
 fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
     use_fast_detection();
+    use_clear_text();
     let test = "toggling_wireguard_on_a_running_cluster_keeps_connections";
-    let Some(lab) = lab(test, 3) else { return };
+    let Some(lab) = Lab::new(test, 3) else { return };
     let mut daemons = members_with(&lab, &[ANYWHERE; 3]);
     // As in Vagrant, all hosts have the same address on their default route's interface, and the cluster uses another
     // interface.
@@ -89,7 +92,8 @@ fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
         assert!(refused.contains("no response from host n2"), "{refused}");
         let gap = gap_during(&near, server, || {
             switch(&daemons[0], on, true).unwrap();
-            until_stage(&daemons[..2], stage);
+            // The absent host may still need the outside addresses.
+            until_stage(&daemons[..2], if on { Stage::Both } else { Stage::Off });
             until("the MTU follows", || by_hand(&near, "ip link show eth0").contains(mtu));
             until("large packets pass", || answers(&near, server, 3_000));
         });
@@ -100,7 +104,7 @@ fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
         for (daemon, host) in daemons.iter().zip(&lab.hosts) {
             assert_eq!(has_link(&host.namespace), on);
             let address = daemon.ask(daemon.client.status()).unwrap().address;
-            assert_eq!(address.starts_with(&host.v4), !on, "{address}");
+            assert!(address.starts_with(&host.v4), "{address}");
         }
         until_well(&daemons[2]);
     }
@@ -110,34 +114,52 @@ fn toggling_wireguard_on_a_running_cluster_keeps_connections() {
 fn wireguard_is_not_enabled_if_a_host_cannot_create_its_interface() {
     let test = "wireguard_is_not_enabled_if_a_host_cannot_create_its_interface";
     let Some(lab) = Lab::new(test, 2) else { return };
-    let why = if has_wireguard(&lab) {
-        "UDP port 7941 is in use"
-    } else {
-        "the kernel does not support WireGuard"
-    };
+    let why = "UDP port 7941 is in use";
     let _taken = inside(&lab.hosts[0].namespace, || UdpSocket::bind("0.0.0.0:7941").unwrap());
     let founder = Daemon::anywhere(&lab.hosts[0].namespace, "founder");
-    let done = founder.netnode(&["init", "--wireguard"]);
+    let done = founder.netnode(&["init"]);
     assert!(done.code != Some(0) && done.stderr.contains(why), "{done:?}");
+    assert!(done.stderr.contains("--no-encryption"), "{done:?}");
     assert!(!founder.state("").exists() && !has_link(&lab.hosts[0].namespace));
 
-    let daemons =
-        members_with(&lab, &[ANYWHERE, [("NETNODE_LISTEN", "192.0.2.2:7117"), ANYWHERE[1]]]);
+    use_clear_text();
+    let daemons = members_with(&lab, &[ANYWHERE; 2]);
     let refused = switch(&daemons[1], true, false).unwrap_err();
     assert!(refused.contains(&format!("on host n0, {why}")), "{refused}");
-    assert!(refused.contains("on host n1, netnode listens only on 192.0.2.2:7117"), "{refused}");
     assert!(!daemons[0].ask(daemons[0].client.wireguard()).unwrap().on);
 }
 
 #[test]
-fn turning_wireguard_on_resolves_the_findings_about_nat_and_unencrypted_traffic() {
-    let test = "turning_wireguard_on_resolves_the_findings_about_nat_and_unencrypted_traffic";
-    let Some(mut lab) = lab(test, 2) else { return };
+fn turning_wireguard_on_resolves_the_findings_about_nat() {
+    let test = "turning_wireguard_on_resolves_the_findings_about_nat";
+    let Some(mut lab) = Lab::new(test, 2) else { return };
     let daemons = behind_nat(&mut lab);
-    assert!(has_note(&daemons[1]));
     until("the switch is accepted", || switch(&daemons[0], true, false).is_ok());
     until_stage(&daemons, Stage::On);
     for daemon in &daemons {
-        until("all is well", || !has_note(daemon) && faults(daemon).is_empty());
+        until("all is well", || faults(daemon).is_empty());
     }
+}
+
+#[test]
+fn init_and_join_name_the_remedies_on_a_host_without_the_module_and_a_tun_device() {
+    let test = "init_and_join_name_the_remedies_on_a_host_without_the_module_and_a_tun_device";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    if has_wireguard(&lab) {
+        return netdb_tests::skips::left_out(test, "this machine has the WireGuard module");
+    }
+    let (_first, token) = found(&lab.hosts[0].namespace, "first");
+    // Only this test's mount namespace loses the device.
+    mount(Some("none"), "/dev/net", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+    let second = Daemon::anywhere(&lab.hosts[1].namespace, "second");
+    for (words, opt_out) in
+        [(&["init"][..], "--no-encryption"), (&["join", &token, "192.0.2.1:7117"], "wireguard off")]
+    {
+        let told = second.netnode(words).failed_with(1).unwrap().stderr;
+        assert!(
+            ["modprobe wireguard", "/dev/net/tun", opt_out].iter().all(|it| told.contains(it)),
+            "{told}"
+        );
+    }
+    second.once(&["init", "--no-encryption"]);
 }

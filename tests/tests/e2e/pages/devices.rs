@@ -36,6 +36,7 @@ const FIREWALL: &str = "table inet filter {
         ct state established,related accept
         iifname lo accept
         ip saddr 192.0.2.2 accept
+        iifname nn-wg accept
     }
 }
 ";
