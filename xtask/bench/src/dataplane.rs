@@ -83,8 +83,9 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
 
 /// Three hosts with a cluster, and an overlay network with a sandbox on each host.
 pub(super) struct Testbed {
-    pub(super) hosts: Hosts,
+    /// Dropped before the hosts, which then end its tunnels.
     pub(super) cluster: Cluster,
+    pub(super) hosts: Hosts,
     /// One sandbox on each host, with its endpoint.
     sandboxes: Vec<(PathBuf, Endpoint)>,
 }
@@ -149,9 +150,13 @@ impl Testbed {
             None => None,
         };
         let routed = Layers::routed(&mut self.hosts)?;
+        let plain = Self::make(&options.programs).await?;
+        plain.node(0)?.netdbctl(&["wireguard", "off"]).await?.succeeded()?;
         eprintln!("round trips and TCP streams, beside those of the plain underlay");
         let time = Duration::from_secs(options.seconds);
-        lines.extend(wire::measure(&self.layers()?, &routed, theirs.as_ref(), time)?);
+        let (ours, unencrypted) = (self.layers()?, plain.layers()?);
+        lines.extend(wire::measure(&ours, &unencrypted, &routed, theirs.as_ref(), time)?);
+        drop(plain);
         eprintln!("new connections to a service");
         let outside = self.hosts.add()?.namespace;
         lines.extend(connections::measure(self, &outside).await?);

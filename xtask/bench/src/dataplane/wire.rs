@@ -69,22 +69,25 @@ struct Medians {
 /// the total streaming time for each.
 pub(super) fn measure(
     ours: &Layers,
+    unencrypted: &Layers,
     routed: &Layers,
     swarm: Option<&Layers>,
     time: Duration,
 ) -> Result<Vec<Line>> {
-    let [mut measured, mut limit, mut beside] = <[Measured; 3]>::default();
-    let mut all = vec![(ours, &mut measured), (routed, &mut limit)];
+    let [mut measured, mut plain, mut limit, mut beside] = <[Measured; 4]>::default();
+    let mut all = vec![(ours, &mut measured), (unencrypted, &mut plain), (routed, &mut limit)];
     all.extend(swarm.map(|theirs| (theirs, &mut beside)));
     for _ in 0..PAIRS {
         for (layers, measured) in &mut all {
             measured.pair(layers, time / PAIRS)?;
         }
     }
-    let mut lines = match swarm {
-        Some(_) => measured.lines(&beside.medians(), "swarm, here and now"),
-        None => measured.lines(&SWARM, "swarm, on such a machine"),
+    let (theirs, whose) = match swarm {
+        Some(_) => (beside.medians(), "swarm, here and now"),
+        None => (SWARM, "swarm, on such a machine"),
     };
+    let mut lines = measured.lines(&theirs, whose);
+    lines.extend(plain.unencrypted_lines(&theirs, whose));
     let Medians { plain_trip, trip, rate, share, .. } = limit.medians();
     lines.extend([
         Line::new(
@@ -180,11 +183,25 @@ impl Measured {
             plain_trip.beside(swarm.plain_trip, whose),
             trip.beside(swarm.trip, whose),
             Line::new("round trip, what the overlay adds", Unit::Microseconds, &[added])
-                .beside(swarm_adds, whose)
-                .aim(swarm_adds),
+                .beside(swarm_adds, whose),
             plain_rate.beside(swarm.plain_rate, whose),
             rate.beside(swarm.rate, whose),
-            share.beside(swarm.share, whose).at_least(swarm.share),
+            share.beside(swarm.share, whose),
+        ]
+    }
+
+    /// Swarm doesn't encrypt by default, so only these lines aim at its figures.
+    fn unencrypted_lines(&self, swarm: &Medians, whose: &'static str) -> Vec<Line> {
+        let Medians { plain_trip, trip, .. } = self.medians();
+        let swarm_adds = swarm.trip - swarm.plain_trip;
+        vec![
+            Line::new("unencrypted round trip, added", Unit::Microseconds, &[trip - plain_trip])
+                .beside(swarm_adds, whose)
+                .aim(swarm_adds),
+            Line::new("unencrypted TCP", Unit::Gigabits, &self.rates).beside(swarm.rate, whose),
+            Line::new("unencrypted TCP, overlay over underlay", Unit::Share, &self.shares)
+                .beside(swarm.share, whose)
+                .at_least(swarm.share),
         ]
     }
 }
