@@ -158,6 +158,14 @@ pub fn xtask_path() -> Result<PathBuf> {
 pub fn cargo<const N: usize>(args: [&str; N]) -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.args(args);
+    // `cargo run` sets these variables for xtask. ring's build script watches them, so it would be built again after
+    // each direct call of Cargo.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
     command
 }
 
