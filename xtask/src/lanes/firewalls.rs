@@ -59,7 +59,8 @@ const MANAGERS: [Manager; 2] = [
 const FIREWALLD_BANS: &str = "set -ex
 for zone in drop block; do
   firewall-cmd --zone=$zone --add-source=192.0.0.0/8
-  netdbctl doctor --fix | grep 'denies this traffic explicitly'
+  netdbctl doctor | grep 'denies this traffic explicitly'
+  netdbctl doctor --fix 2>&1 | grep \"$zone sources: 192.0.0.0/8\"
   firewall-cmd --zone=$zone --list-all | grep 7940 && exit 1
   firewall-cmd --zone=$zone --remove-source=192.0.0.0/8
 done
