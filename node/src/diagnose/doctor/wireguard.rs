@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use netdb::{MemberInfo, MemberState, NodeId, Stopped};
+use netdb::{MemberInfo, MemberState, NodeId, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Detour, PairState, PeerPath, Stage};
 
@@ -58,10 +58,15 @@ async fn running_outside(
     let (silent, others): (Vec<_>, Vec<_>) =
         members.iter().partition(|info| down.contains(&info.member.id));
     let taken: BTreeSet<_> = others.into_iter().map(address).collect();
-    let tests =
-        silent.into_iter().filter(|info| !taken.contains(&address(info))).map(async |info| {
-            is_port_open(address(info), reach::CONNECT_TIMEOUT).await.then_some(info.member.id)
-        });
+    // The member has announced its address, which must not make this host contact itself or a metadata service.
+    let own = wireguard.status().own.addresses().cluster().into();
+    let may_test = |info: &&MemberInfo| {
+        let at = address(info);
+        may_name(own, at.ip()) && !taken.contains(&at)
+    };
+    let tests = silent.into_iter().filter(may_test).map(async |info| {
+        is_port_open(address(info), reach::CONNECT_TIMEOUT).await.then_some(info.member.id)
+    });
     join_all(tests).await.into_iter().flatten().collect()
 }
 
