@@ -198,7 +198,12 @@ fn the_why_command_diagnoses_packet_loss_and_a_path_mtu_that_is_too_small() {
     );
     expect(daemon, ("client", "api:80"), "packet-loss", "packet loss on round trips to host n1");
     by_hand(host, "nft flush chain inet f i");
-    by_hand(host, "nft add rule inet f i udp dport 4789 meta length gt 1400 drop");
+    // The sender drops the packets, because the receiver's tunnel merges them, and a rule there would see their sum.
+    in_shell(
+        site.host(0),
+        "nft 'table inet f { chain o { type filter hook postrouting priority 0;
+        udp dport 4789 meta length gt 1400 drop; }; }'",
+    );
     expect(daemon, ("client", "api:80"), "mtu", "larger than 1400 bytes");
 }
 
