@@ -42,6 +42,11 @@ printf '#!/bin/sh\nexec nc localhost 5432 </dev/null\n' > root/bin/pg_isready; c
 tar -C root -c . | docker import --change "$instruction" - "$image"; rm -r root"#;
 /// The key of dockerd in the map of daemons.
 const DOCKERD: &str = "dockerd";
+/// Makes Go programs collect garbage less often. Docker starts several short-lived programs for each container, which
+/// would otherwise collect garbage while they initialise.
+const RARE_GARBAGE_COLLECTION: (&str, &str) = ("GOGC", "400");
+/// A file of the `distutils` in Debian 12's Python. Newer versions of Python have only the copy in setuptools.
+const STANDARD_DISTUTILS: &str = "/usr/lib/python3.11/distutils/spawn.py";
 /// The mount point of cgroups, v1 or v2.
 const CGROUPS: &str = "/sys/fs/cgroup";
 /// How long exiting processes may keep a cgroup busy.
@@ -168,7 +173,7 @@ impl Machine {
             .args(["--host", "unix:///run/docker.sock"]);
         dockerd.arg("--host").arg(format!("unix://{}", socket.display()));
         dockerd.arg("--cgroup-parent").arg(format!("/{}", self.cgroup()));
-        self.start(DOCKERD, dockerd.args(flags))?;
+        self.start(DOCKERD, dockerd.args(flags).envs([RARE_GARBAGE_COLLECTION]))?;
         let answers = until("dockerd answers", async || {
             let dockerd = self.daemons.get_mut(DOCKERD).context("it was started")?;
             if let Some(status) = dockerd.try_wait()? {
@@ -226,7 +231,11 @@ impl Machine {
         let mut command = self.host.command(beside.unwrap_or_else(|| program.into()));
         let socket = format!("unix://{}", self.folder.join("docker.sock").display());
         command.env("DOCKER_HOST", socket).env("DOCKER_CONFIG", self.folder.join("client"));
-        command.env_remove("DOCKER_CONTEXT");
+        command.env_remove("DOCKER_CONTEXT").envs([RARE_GARBAGE_COLLECTION]);
+        if Path::new(STANDARD_DISTUTILS).exists() {
+            // Compose 1 starts in half the time if its import of `distutils` doesn't load all of setuptools.
+            command.env("SETUPTOOLS_USE_DISTUTILS", "stdlib");
+        }
         command
     }
 
