@@ -4,7 +4,10 @@ use std::{fs, process::Command, time::Duration};
 
 use netdb_tests::markdown::code_blocks;
 
-use super::{Lane, Size, Verdict, fuzz, inputs, prebuild::checks_dir};
+use super::{
+    Lane, Size, Verdict, fuzz, inputs,
+    prebuild::{LANE_LIMIT, checks_dir},
+};
 use crate::{
     advisories,
     shell::{cargo, root, target_dir},
@@ -65,7 +68,7 @@ pub(super) const CLIPPY: Lane = Lane {
     size: Size::Ci,
     about: "clippy has no warning, also for tests, benchmarks and fuzz targets",
     inputs: inputs::WHOLE_TREE,
-    limit: Duration::from_mins(20),
+    limit: LANE_LIMIT,
     run: |shell| {
         tools::component(shell, "clippy", "clippy")?;
         let mut clippy =

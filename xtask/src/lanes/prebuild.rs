@@ -6,9 +6,14 @@
 use std::{
     path::PathBuf,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use crate::shell::{kill_process_tree, target_dir, xtask_path};
+
+/// The time limit of the lanes `clippy` and `api`. It also applies in the background, where a compiler can wait for idle
+/// CPU time until the last test has ended.
+pub(super) const LANE_LIMIT: Duration = Duration::from_hours(1);
 
 /// The Cargo target directory of the `clippy` and `api` lanes. It is separate from that of the tests, because Cargo
 /// locks a target directory during a build.
