@@ -28,18 +28,18 @@ impl Client {
 
     /// Stores a record about the host with the ID `node`.
     pub async fn store<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
-        self.set_host_row(T::TABLE, &record.subject(), node, Some(encode(record)?)).await
+        self.set_host_row(record.table(), &record.subject(), node, Some(encode(record)?)).await
     }
 
     /// Like [`Self::store`], but does nothing if the record has been deleted in the meantime.
     pub async fn replace<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
-        let key = (T::TABLE, &*record.subject(), node);
+        let key = (record.table(), &*record.subject(), node);
         self.write_host_row(key, Operation::Update, Some(encode(record)?)).await
     }
 
     /// Deletes a record about the host with the ID `node`, if it exists.
     pub async fn erase<T: HostRow>(&self, node: &str, record: &T) -> Result<(), ClientError> {
-        self.set_host_row(T::TABLE, &record.subject(), node, None).await
+        self.set_host_row(record.table(), &record.subject(), node, None).await
     }
 
     /// Writes the row `SUBJECT/NODE` of a cluster-wide table. Without a value, deletes the row if it exists.

@@ -103,7 +103,8 @@ mod tests {
 
     fn on<T>(host: &str, record: T) -> OnHost<T> {
         let is_expired = host == "expired";
-        OnHost { host_id: host.into(), host: host.into(), is_self: false, is_expired, record }
+        let (host_id, host) = (host.into(), host.into());
+        OnHost { host_id, host, is_self: false, is_expired, is_lost: false, record }
     }
 
     #[test]

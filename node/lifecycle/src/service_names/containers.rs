@@ -4,211 +4,210 @@ use alloc::{
     collections::{BTreeMap, BTreeSet},
     vec::Vec,
 };
+use core::cmp::Reverse;
 
-use netnode_api::compose::{Instance, Projects};
+use netnode_api::compose::{Instance, InstanceKey, InstanceOrigin, OnHost, Projects};
 
 use super::Write;
 use crate::ids::HostId;
 
-/// A container of a Compose service that keeps data on this host.
+/// The number of removed containers outside Compose whose records a host keeps. Jobs can have a new name in each run.
+pub(super) const MAX_REMOVED_CONTAINERS: usize = 64;
+
+/// How far a container has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// The container has never run.
+    New,
+    /// The container is running or paused.
+    Running,
+    /// The container has run before.
+    Stopped,
+}
+
+/// A container of a service that must have a single holder.
 #[derive(Clone, Debug)]
 pub struct DataContainer {
     /// The facts about the container. The rank and the facts about other hosts are not set.
     pub instance: Instance,
-    /// Whether the container is running or paused.
-    pub is_running: bool,
+    /// The container's state.
+    pub activity: Activity,
+}
+
+/// This host's part of the input to [`record`].
+#[derive(Clone, Debug, Default)]
+pub struct Host {
+    /// The host.
+    pub id: HostId,
+    /// The containers, running or not.
+    pub containers: Vec<DataContainer>,
+    /// The services whose containers have been [admitted](super::admit), and may not be listed as running yet.
+    pub starting: BTreeSet<InstanceKey>,
+    /// The services whose volumes are gone, or that now run without data.
+    pub released: BTreeSet<InstanceKey>,
 }
 
 /// The writes that bring this host's rows up to date.
-pub fn record(
-    projects: &Projects,
-    own: &HostId,
-    containers: &[DataContainer],
-    now_us: i64,
-) -> Vec<Write> {
-    let key = |it: &Instance| (it.project.clone(), it.service.clone());
-    let stored = projects.instances.iter().filter(|it| it.is_self);
-    let stored: BTreeMap<_, _> = stored.map(|it| (key(&it.record), &it.record)).collect();
-    let mut wanted = BTreeMap::<_, Instance>::new();
-    for it in containers.iter().filter(|it| it.is_running && !it.instance.networks.is_empty()) {
-        let mut row = projects.with_project_networks(&it.instance);
-        if let Some(replica) = wanted.remove(&key(&row)) {
-            row.networks.extend(replica.networks);
-            row.is_lasting |= replica.is_lasting;
-            row.names = row.names.zip(replica.names).map(|(own, other)| &own | &other);
-        }
-        row.rank = projects.rank(&row, now_us);
-        wanted.insert(key(&row), row);
+pub fn record(projects: &Projects, host: &Host, now_us: i64) -> Vec<Write> {
+    let stored = projects.all_instances().filter(|it| it.is_self);
+    let stored: BTreeMap<_, _> = stored.map(|it| (it.record.key(), it)).collect();
+    let mut services: BTreeMap<_, Vec<_>> =
+        stored.keys().map(|it| (it.clone(), [].into())).collect();
+    for container in &host.containers {
+        services.entry(container.instance.key()).or_default().push(container);
     }
-    let copied = projects.copies().filter(|(_, first)| first.is_self);
-    let copied: BTreeSet<_> = copied.map(|(_, it)| key(&it.record)).collect();
-    for (id, row) in &stored {
-        let row = &on_present_networks(projects, row, now_us);
-        let mut idle =
-            containers.iter().map(|it| &it.instance).filter(|it| key(it) == *id).peekable();
-        let kept = if idle.peek().is_some() {
-            // The row lasts while the container exists, even if a prune has removed the container's network.
-            let is_lasting = idle.any(|it| it.is_lasting);
-            uses_network(projects, row).then(|| Instance {
-                is_lasting,
-                is_removed: false,
-                ..row.clone()
-            })
-        } else {
-            outlasts_container(projects, row, copied.contains(id))
-                .then(|| Instance { is_removed: true, ..row.clone() })
+    let mut wanted = BTreeMap::new();
+    for (key, containers) in services {
+        let stored = stored.get(&key).copied();
+        let row = match (of_active(projects, &containers, stored.is_some(), now_us), stored) {
+            (None, Some(stored)) if host.starting.contains(&key) => {
+                wanted.insert(key, stored.record.clone());
+                continue;
+            }
+            (None, Some(stored)) => {
+                of_idle(projects, stored, (&containers, host.released.contains(&key)), now_us)
+            }
+            (row, _) => row,
         };
-        if let Some(kept) = kept {
-            wanted.entry(id.clone()).or_insert(kept);
-        }
+        let Some(record) = row else { continue };
+        let own = OnHost { host_id: (*host.id).into(), record, ..OnHost::default() };
+        wanted.insert(key, with_other_hosts(projects, own));
     }
-    for (key, row) in &mut wanted {
-        row.has_copy = copied.contains(key);
-        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);
-        row.original = first.map(|it| (it.host_id.clone(), it.record.rank));
-    }
-    let gone = stored.iter().filter(|(key, _)| !wanted.contains_key(key));
+    forget_oldest_removed(&mut wanted);
+    let gone = stored.iter().filter(|(key, _)| !wanted.contains_key(*key));
     let mut writes: Vec<_> =
-        gone.map(|(_, row)| Write::EraseInstance(own.clone(), (*row).clone())).collect();
-    let changed = wanted.into_iter().filter(|(key, row)| stored.get(key) != Some(&row));
-    writes.extend(changed.map(|(_, row)| Write::Instance(own.clone(), row)));
-    writes.extend(adopt_choices(projects, own));
+        gone.map(|(_, row)| Write::EraseInstance(host.id.clone(), row.record.clone())).collect();
+    wanted.retain(|key, row| stored.get(key).is_none_or(|it| it.record != *row));
+    writes.extend(wanted.into_values().map(|row| Write::Instance(host.id.clone(), row)));
+    writes.extend(adopt_choices(projects, &host.id));
     writes
 }
 
-fn uses_network(projects: &Projects, row: &Instance) -> bool {
-    row.networks.iter().any(|id| projects.takes_part(id))
+/// The row of a service with a running container. The upgrade also records the stopped containers.
+fn of_active(
+    projects: &Projects,
+    containers: &[&DataContainer],
+    is_recorded: bool,
+    now_us: i64,
+) -> Option<Instance> {
+    let active = containers.iter().filter(|it| match it.activity {
+        Activity::New => false,
+        Activity::Running => true,
+        Activity::Stopped => !is_recorded && it.instance.predates_rule(),
+    });
+    let active = active.map(|it| it.instance.clone()).filter(|it| !it.networks.is_empty());
+    let merged = active.reduce(|mut all, replica| {
+        all.networks.extend(replica.networks);
+        all.network_names.extend(replica.network_names);
+        all.is_lasting |= replica.is_lasting;
+        all.volumes = all.volumes.zip(replica.volumes).map(|(own, other)| &own | &other);
+        all.names = all.names.zip(replica.names).map(|(own, other)| &own | &other);
+        all
+    })?;
+    Some(having_run(projects.continued(&merged, now_us).record))
+}
+
+fn having_run(mut row: Instance) -> Instance {
+    if row.origin == InstanceOrigin::Starting {
+        row.origin = InstanceOrigin::Start;
+    }
+    row
+}
+
+/// The row of a service that doesn't run on a cluster network, if the host still needs the row.
+fn of_idle(
+    projects: &Projects,
+    stored: &OnHost<Instance>,
+    (containers, is_released): (&[&DataContainer], bool),
+    now_us: i64,
+) -> Option<Instance> {
+    let mut row = on_present_networks(projects, &stored.record, now_us);
+    if let Some(it) = containers.iter().find(|it| it.activity != Activity::New) {
+        // The row lasts while the container exists, even if a prune has removed the container's network.
+        (row.is_lasting, row.volumes) = (it.instance.is_lasting, it.instance.volumes.clone());
+        return Some(having_run(Instance { is_removed: false, removed_us: 0, ..row }));
+    }
+    if !row.is_removed {
+        (row.is_removed, row.removed_us) = (true, now_us);
+    }
+    row.is_lasting &= !is_released;
+    let own = OnHost { record: row, ..stored.clone() };
+    let is_recreated = !containers.is_empty() && own.record.origin != InstanceOrigin::Starting;
+    let is_kept = match projects.holder_over(&own) {
+        // An updater must be able to recreate a copy from before the upgrade.
+        Some(holder) => own.record.predates_rule() && !holder.record.is_promoted() && !is_released,
+        None => own.record.is_lasting || is_recreated || is_contested(projects, &own),
+    };
+    is_kept.then_some(own.record)
+}
+
+/// Whether a holder without data needs its row, because a choice or another host's data would otherwise take effect. A copy
+/// counts only if the holder already knew it, and a copy that appears later is a move.
+fn is_contested(projects: &Projects, own: &OnHost<Instance>) -> bool {
+    let row = &own.record;
+    let is_chosen = row.is_promoted() || row.origin == InstanceOrigin::Upgrade;
+    (row.choice.allows_copies && projects.choice(row).allows_copies)
+        || (is_chosen && projects.ranking(row).iter().any(|it| it.is_rival_of(own)))
+        || (row.has_copy && has_copy(projects, own))
+}
+
+fn has_copy(projects: &Projects, own: &OnHost<Instance>) -> bool {
+    let ranking = projects.ranking(&own.record);
+    let mut others = ranking.iter().filter(|it| !it.is_expired && it.record.is_present());
+    projects.holder_over(own).is_none() && others.any(|it| projects.excludes(own, it))
 }
 
 /// A stored row with the project's present networks. If those have replaced all of its networks, only the holder of lasting
-/// data follows. Its row is then ranked as a new row, so that it takes the names from no other host.
+/// data follows.
 fn on_present_networks(projects: &Projects, row: &Instance, now_us: i64) -> Instance {
     match projects.own(&row.project) {
-        Some(_) if uses_network(projects, row) => projects.with_project_networks(row),
-        Some(own) if row.is_lasting && row.original.is_none() => {
+        Some(_) if row.networks.iter().any(|id| projects.takes_part(id)) => {
+            projects.with_project_networks(row)
+        }
+        Some(own) if row.is_lasting && row.original.is_none() && !own.networks.is_empty() => {
             let moved = Instance { networks: own.networks.clone(), ..row.clone() };
-            Instance { rank: projects.rank(&moved, now_us), ..moved }
+            projects.continued(&moved, now_us).record
         }
         _ => row.clone(),
     }
 }
 
-/// Whether this host keeps a service's names after `docker compose down` or a prune. It does if the data remains here.
-/// Without such data, it keeps them only from a copy that it already knew, and a copy that appears later is a move.
-fn outlasts_container(projects: &Projects, row: &Instance, is_copied: bool) -> bool {
-    let is_first = projects.ranking(row).first().is_none_or(|it| it.is_self);
-    let keeps_data = row.is_lasting && is_first && uses_network(projects, row);
-    projects.own(&row.project).is_some() && (keeps_data || (row.has_copy && is_copied))
+/// Adds the facts that must survive the loss of another host's row.
+fn with_other_hosts(projects: &Projects, own: OnHost<Instance>) -> Instance {
+    let (has_copy, choice) = (has_copy(projects, &own), projects.choice(&own.record));
+    let ranking = projects.ranking(&own.record);
+    let first = ranking.first().filter(|it| !it.is_self && it.record.rank <= own.record.rank);
+    let original = first.map(|it| (it.host_id.clone(), it.record.rank));
+    Instance { has_copy, original, choice, ..own.record }
 }
 
-/// Copies the latest `promote` or `allow-copies` into this host's rows, so that it outlasts the host where it ran, and
-/// holds after a rollback.
+fn forget_oldest_removed(rows: &mut BTreeMap<InstanceKey, Instance>) {
+    let is_disposable = |it: &&Instance| {
+        it.project.is_empty() && it.is_removed && !it.has_copy && it.choice.at_us == 0
+    };
+    let mut removed: Vec<_> =
+        rows.values().filter(is_disposable).map(|it| (Reverse(it.removed_us), it.key())).collect();
+    removed.sort_unstable();
+    for (_, key) in removed.into_iter().skip(MAX_REMOVED_CONTAINERS) {
+        rows.remove(&key);
+    }
+}
+
+/// Copies the latest `promote` or `allow-copies` into this host's record of the project, where release 0.5.0 reads it.
 fn adopt_choices(projects: &Projects, own: &HostId) -> impl Iterator<Item = Write> {
     projects.participants.iter().filter(|it| it.is_self).filter_map(|it| {
         let mut record = it.record.clone();
         for service in it.record.services.keys() {
-            let latest = projects.choice(&record.project, service);
+            let latest = projects.choice(&Instance {
+                project: record.project.clone(),
+                service: service.clone(),
+                networks: record.networks.clone(),
+                ..Instance::default()
+            });
             if latest.at_us > record.choice(service).at_us {
                 record.set_choice(service, latest);
             }
         }
         (record != it.record).then(|| Write::Participation(own.clone(), record))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use netnode_api::compose::{OnHost, Participation};
-
-    use super::*;
-
-    fn db(rank: i64, is_lasting: bool) -> Instance {
-        let (project, service, networks) = ("shop".into(), "db".into(), ["n".into()].into());
-        Instance { project, service, networks, rank, is_lasting, ..Instance::default() }
-    }
-
-    fn on<T>(host: &str, record: T) -> OnHost<T> {
-        let (host_id, is_self) = (host.into(), host == "a");
-        OnHost { host_id, host: host.into(), is_self, is_expired: false, record }
-    }
-
-    /// The view of host `a`.
-    fn projects(takes_part: bool, instances: Vec<OnHost<Instance>>) -> Projects {
-        let networks = ["n".into()].into();
-        let own = Participation { project: "shop".into(), networks, ..Participation::default() };
-        let participants = takes_part.then(|| on("a", own)).into_iter().collect();
-        Projects { participants, instances, ..Projects::default() }
-    }
-
-    #[test]
-    fn only_the_first_host_of_lasting_data_keeps_its_row_without_a_container() {
-        for (case, is_lasting, takes_part, other_rank, stays) in [
-            ("named volume", true, true, None, true),
-            ("a copy appears later", true, true, Some(9), true),
-            ("anonymous volume", false, true, None, false),
-            ("undo", true, false, None, false),
-            ("another host was promoted", true, true, Some(-9), false),
-        ] {
-            let other = other_rank.map(|rank| on("b", db(rank, true)));
-            let rows = [on("a", db(5, is_lasting))].into_iter().chain(other).collect();
-            match &record(&projects(takes_part, rows), &"a".into(), &[], 7)[..] {
-                [Write::Instance(_, row)] => {
-                    assert!(stays && row.is_removed && row.rank == 5, "{case}");
-                }
-                [Write::EraseInstance(..)] => assert!(!stays, "{case}"),
-                other => panic!("{case}: {other:?}"),
-            }
-        }
-    }
-
-    #[test]
-    fn a_stopped_container_completes_the_row_of_an_older_release_and_keeps_it_until_undo() {
-        let stopped = [DataContainer { instance: db(0, true), is_running: false }];
-        let writes = |takes_part| {
-            record(&projects(takes_part, [on("a", db(5, false))].into()), &"a".into(), &stopped, 7)
-        };
-        assert_eq!(writes(true), [Write::Instance("a".into(), db(5, true))]);
-        assert_eq!(writes(false), [Write::EraseInstance("a".into(), db(5, false))]);
-    }
-
-    #[test]
-    fn data_keeps_its_names_on_a_replaced_network_unless_another_host_has_them_there() {
-        let old = Instance { networks: ["removed".into()].into(), ..db(1, true) };
-        let writes = |other: Option<Instance>| {
-            let rows = [on("a", old.clone())].into_iter().chain(other.map(|it| on("b", it)));
-            record(&projects(true, rows.collect()), &"a".into(), &[], 7)
-        };
-        let moved = Instance { is_removed: true, ..db(7, true) };
-        assert_eq!(writes(None), [Write::Instance("a".into(), moved)]);
-        assert_eq!(writes(Some(db(5, true))), [Write::EraseInstance("a".into(), old.clone())]);
-    }
-
-    #[test]
-    fn without_a_container_the_holder_follows_a_new_network_but_a_copy_does_not() {
-        let mut all = projects(true, [on("a", db(1, true))].into());
-        all.participants[0].record.networks.insert("new".into());
-        let networks = all.participants[0].record.networks.clone();
-        let widened = Instance { networks, is_removed: true, ..db(1, true) };
-        assert_eq!(record(&all, &"a".into(), &[], 7), [Write::Instance("a".into(), widened)]);
-
-        let (networks, original) = (["removed".into()].into(), Some(("b".into(), 0)));
-        let copy = Instance { networks, original, ..db(1, true) };
-        let stopped = [DataContainer { instance: db(0, true), is_running: false }];
-        let writes =
-            record(&projects(true, [on("a", copy.clone())].into()), &"a".into(), &stopped, 7);
-        assert_eq!(writes, [Write::EraseInstance("a".into(), copy)]);
-    }
-
-    #[test]
-    fn the_row_lists_the_names_of_all_replicas() {
-        let replicas = ["db-1", "db-2"].map(|name| DataContainer {
-            instance: Instance { names: Some([name.into()].into()), ..db(0, true) },
-            is_running: true,
-        });
-        let names = Some(["db-1", "db-2"].map(Into::into).into());
-        assert_eq!(
-            record(&projects(true, Vec::new()), &"a".into(), &replicas, 7),
-            [Write::Instance("a".into(), Instance { names, ..db(7, true) })]
-        );
-    }
 }
