@@ -127,15 +127,15 @@ const OTHERS: [Break; 19] = [
     Break {
         what: "copies: `down` and `up` on the first host move the names to the copy",
         file: "node/lifecycle/src/service_names/containers.rs",
-        rule: "row.has_copy = copied.contains(key);\n        let first = projects.ranking(row).first().copied().filter(|it| !it.is_self);",
-        broken: "let _ = key;\n        let first = projects.ranking(row).first().copied().filter(|_| false);",
+        rule: "Instance { has_copy, original, choice, ..own.record }",
+        broken: "Instance { has_copy: false, original: None, choice, ..own.record }",
         shows: "lifecycle",
     },
     Break {
         what: "data: `down` gives the names to an empty database on another host",
         file: "node/lifecycle/src/service_names/containers.rs",
-        rule: "row.is_lasting && is_first",
-        broken: "!is_first",
+        rule: "own.record.is_lasting || is_recreated",
+        broken: "is_recreated",
         shows: "lifecycle",
     },
     Break {

@@ -33,7 +33,7 @@ pub mod story;
 use std::time::Duration;
 
 use self::{
-    docker::{Project, SERVICE},
+    docker::Project,
     lab::{Fault, Files, Lab},
     removal::Responses,
     steps::{Action, RULES, Step},
@@ -182,7 +182,7 @@ fn start_elsewhere_after_down(lab: &mut Lab<'_>) -> Outcome {
         lab.pass(Duration::from_secs(1))?;
     }
     // Only `promote` ends an earlier `allow-copies`.
-    if lab.replica(first).projects().choice(Project::Shop.name(), SERVICE).allows_copies {
+    if laws::allows_copies(lab.replica(first).projects()) {
         lab.take(step(first, Action::Promote))?;
     }
     lab.converge()?;
@@ -208,14 +208,14 @@ fn recreate_without_a_rule(lab: &mut Lab<'_>) -> Outcome {
     lab.converge()?;
     for host in 0..lab.hosts.len() {
         lab.take(step(host, Action::Down))?;
-        lab.take(step(host, Action::Undo))?;
+        lab.take(step(host, Action::ForceUndo))?;
     }
     lab.converge()?;
     lab.take(step(host, Action::Compose))?;
     lab.converge()?;
     lab.world.partition(&[vec![host]]);
     lab.take(step(other, Action::PolicyAdd(rule)))?;
-    if lab.take(step(host, Action::Undo))? && lab.take(step(host, Action::Compose))? {
+    if lab.take(step(host, Action::ForceUndo))? && lab.take(step(host, Action::Compose))? {
         lab.world.figures.count("networks recreated without knowing of a rule");
     }
     lab.converge()
@@ -249,7 +249,7 @@ fn clean_up(lab: &mut Lab<'_>) -> Outcome {
         for host in hosts.clone() {
             lab.take(Step { host, project: Project::Blog, action: Action::Down })?;
             lab.take(Step { host, project: Project::Shop, action: Action::Down })?;
-            lab.take(Step { host, project: Project::Shop, action: Action::Undo })?;
+            lab.take(Step { host, project: Project::Shop, action: Action::ForceUndo })?;
         }
         lab.converge()?;
         if lab.hosts.iter().all(|it| it.docker.has_no_cluster_network()) {

@@ -17,7 +17,7 @@ use netdb_tests::{
     node::Node,
     wait::{until, until_in},
 };
-use netnode_api::node::MemberState;
+use netnode_api::{compose::InstanceOrigin, node::MemberState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::process::Command;
@@ -28,7 +28,7 @@ use crate::{
     vendor_networks::start,
 };
 
-/// The file of the project `shop`, which is used with `netdbctl compose`.
+/// The file of the project `shop`, which is used with `netdbctl compose`. Its volume stays empty, as in the model.
 const UNEDITED_FILE: &str = r#"services: { db: { image: bb, stop_signal: KILL, volumes: ["data:/data"] } }
 volumes: { data: {} }
 "#;
@@ -65,6 +65,7 @@ enum Action {
     Compose,
     Place,
     Undo,
+    ForceUndo,
     Promote,
     AllowCopies,
     PolicyAdd,
@@ -232,13 +233,14 @@ impl Replay {
     }
 }
 
-/// The file of the project `blog`, whose network has netnode's driver.
+/// The file of the project `blog`, whose network has netnode's driver. It has no volume, so that it can run on both hosts.
 fn blog_file(subnet: Option<&str>) -> String {
     let ipam = subnet.map_or_else(
         || r#"driver: "null""#.into(),
         |it| format!("driver: netnode, config: [subnet: {it}]"),
     );
-    format!("{UNEDITED_FILE}networks: {{ default: {{ driver: netnode, ipam: {{ {ipam} }} }} }}")
+    let services = "services: { db: { image: bb, stop_signal: KILL } }";
+    format!("{services}\nnetworks: {{ default: {{ driver: netnode, ipam: {{ {ipam} }} }} }}")
 }
 
 /// Returns the shell command of a step.
@@ -257,6 +259,7 @@ fn command(step: &Step) -> Result<String> {
         Action::Compose => "netdbctl compose".into(),
         Action::Place => "netdbctl compose place db".into(),
         Action::Undo => "netdbctl compose undo".into(),
+        Action::ForceUndo => "netdbctl compose undo --force".into(),
         Action::Promote => "netdbctl compose promote db".into(),
         Action::AllowCopies => "netdbctl compose allow-copies db".into(),
         Action::PolicyAdd => {
@@ -284,7 +287,11 @@ async fn check_recorded(machine: &Machine, node: &Node) -> Result<()> {
     let containers = docker_list(machine, "/containers/json?all=1")?;
     let container = containers.iter().find(|it| it["Labels"][PROJECT_LABEL] == "shop");
     let projects = node.client().projects().await?;
-    let Some(container) = container else {
+    let own = projects.instances.iter().find(|it| it.is_self).map(|it| &it.record);
+    ensure!(own.is_none_or(|it| it.origin != InstanceOrigin::Starting), "a start is pending");
+    // A refused container has never run, and counts as removed.
+    let Some(container) = container.filter(|it| it["State"] != "created") else {
+        ensure!(own.is_none_or(|it| it.is_removed), "the record still has a container");
         ensure!(projects.copies().all(|(copy, _)| !copy.is_self), "a removed copy has a record");
         return Ok(());
     };
@@ -292,7 +299,7 @@ async fn check_recorded(machine: &Machine, node: &Node) -> Result<()> {
     let is_on_netnode =
         networks.iter().any(|it| it["Name"] == "shop_default" && it["Driver"] == "netnode");
     if is_on_netnode && container["State"] == "running" {
-        ensure!(projects.instances.iter().any(|it| it.is_self), "the container has no record");
+        ensure!(own.is_some_and(|it| !it.is_removed), "the container has no record");
     }
     Ok(())
 }

@@ -169,7 +169,7 @@ fn undo_beside_a_placement(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -> 
         (other, Action::Place { has_db: false }),
         (remover, Action::Up),
         (remover, Action::Down),
-        (remover, Action::Undo),
+        (remover, Action::ForceUndo),
     ];
     steps.into_iter().try_for_each(|(host, action)| {
         lab.take(Step { host, project: Project::Shop, action })?;
@@ -245,7 +245,7 @@ fn clear_the_stage(lab: &mut Lab<'_>) -> Outcome {
     lab.end_uses_besides_containers()?;
     for host in 0..lab.hosts.len() {
         blog(lab, host, Action::Edit(Subnet::Allocated))?;
-        lab.take(Step { host, project: Project::Shop, action: Action::Undo })?;
+        lab.take(Step { host, project: Project::Shop, action: Action::ForceUndo })?;
     }
     lab.converge()?;
     // Only the user removes a network that Docker has not created, or that Podman has used.

@@ -1,11 +1,12 @@
-//! A model of Docker and Compose, with two projects that each have one network and one service with a volume. A
-//! placement can give a host another service instead, which has no volume.
+//! A model of Docker and Compose, with two projects that each have one network and one service. Only the service of
+//! `shop` has a volume, which stays empty. A placement can give a host another service instead, which has no volume.
 
 use std::collections::BTreeMap;
 
 use netnode_lifecycle::{
     docker::{self, COMPOSE_PROJECT, EngineNetwork, Ipam, IpamConfig, Spec},
     ids::DockerId,
+    service_names::Activity,
     stored::Role,
 };
 use netnode_plan::records::NetworkId;
@@ -62,13 +63,26 @@ pub(super) struct Container {
     pub(super) has_db: bool,
     pub(super) network: DockerId,
     pub(super) network_name: String,
-    pub(super) is_running: bool,
+    pub(super) activity: Activity,
     /// Whether the container was running when the host was switched off.
     restarts: bool,
     /// The cluster network on which it was running then.
     pub(super) restarts_on: Option<NetworkId>,
     /// The cluster network on which the container runs.
     pub(super) endpoint: Option<NetworkId>,
+}
+
+impl Container {
+    fn is_running(&self) -> bool {
+        self.activity == Activity::Running
+    }
+
+    fn stop(&mut self) {
+        if self.is_running() {
+            self.activity = Activity::Stopped;
+        }
+        self.endpoint = None;
+    }
 }
 
 #[derive(Debug)]
@@ -111,17 +125,17 @@ impl Docker {
     }
 
     pub(super) fn is_running(&self, project: Project) -> bool {
-        self.containers.get(&project).is_some_and(|it| it.is_running)
+        self.containers.get(&project).is_some_and(Container::is_running)
     }
 
     pub(super) fn runs_db(&self) -> bool {
-        self.containers.get(&Project::Shop).is_some_and(|it| it.is_running && it.has_db)
+        self.containers.get(&Project::Shop).is_some_and(|it| it.is_running() && it.has_db)
     }
 
     pub(super) fn list_containers(&self) -> Vec<docker::Container> {
         let describe = |(project, it): (&Project, &Container)| docker::Container {
             project: Some(project.name().into()),
-            is_running: it.is_running,
+            is_running: it.is_running(),
             networks: [it.network.to_string(), it.network_name.clone()].into(),
         };
         self.containers.iter().map(describe).collect()
@@ -129,14 +143,15 @@ impl Docker {
 
     pub(super) fn stop(&mut self, project: Project) {
         if let Some(it) = self.containers.get_mut(&project) {
-            (it.is_running, it.restarts, it.endpoint, it.restarts_on) = (false, false, None, None);
+            (it.restarts, it.restarts_on) = (false, None);
+            it.stop();
         }
     }
 
     pub(super) fn power_off(&mut self) {
         for it in self.containers.values_mut() {
-            (it.restarts, it.restarts_on) = (it.is_running, it.endpoint.take());
-            it.is_running = false;
+            (it.restarts, it.restarts_on) = (it.is_running(), it.endpoint);
+            it.stop();
         }
     }
 }
@@ -155,7 +170,11 @@ impl Lab<'_> {
     }
 
     pub(super) fn docker_remove(&mut self, host: usize, id: &DockerId) -> Done {
-        if self.hosts[host].docker.containers.values().any(|it| it.is_running && it.network == *id)
+        if self.hosts[host]
+            .docker
+            .containers
+            .values()
+            .any(|it| it.is_running() && it.network == *id)
         {
             return refused("the network has active endpoints");
         }
@@ -190,7 +209,7 @@ impl Lab<'_> {
             has_db: project == Project::Shop && !self.hosts[host].docker.omits_db,
             network,
             network_name: project.network(),
-            is_running: false,
+            activity: Activity::New,
             restarts: false,
             restarts_on: None,
             endpoint: None,
@@ -207,18 +226,30 @@ impl Lab<'_> {
         };
         let endpoint =
             if driver == DRIVER { Some(parse(&self.plugin_attach(host, &id)?)?) } else { None };
-        if let Some(it) = self.hosts[host].docker.containers.get_mut(&project) {
-            (it.is_running, it.endpoint) = (true, endpoint);
-        }
         if let Some(network) = endpoint {
-            self.history.removals.attached(host, network, self.world.now());
-            if project == Project::Shop && self.hosts[host].docker.runs_db() {
-                self.history.started(host);
-            }
+            self.join(host, project, network)?;
+        }
+        if let Some(it) = self.hosts[host].docker.containers.get_mut(&project) {
+            it.activity = Activity::Running;
+        }
+        if endpoint.is_some() && project == Project::Shop && self.hosts[host].docker.runs_db() {
+            self.history.started(host);
         }
         self.publish_endpoints(host)?;
         self.advertise_uses(host)?;
         Ok(self.check_host(host)?)
+    }
+
+    /// The endpoint exists while the plugin decides on a new container. A restart is not checked.
+    fn join(&mut self, host: usize, project: Project, network: NetworkId) -> Done {
+        let Some(it) = self.hosts[host].docker.containers.get_mut(&project) else { return Ok(()) };
+        it.endpoint = Some(network);
+        self.history.removals.attached(host, network, self.world.now());
+        if !it.has_db || it.activity != Activity::New {
+            return Ok(());
+        }
+        self.publish_endpoints(host)?;
+        self.admit_database(host).inspect_err(|_| self.hosts[host].docker.stop(project))
     }
 
     pub(super) fn restart_containers(&mut self, host: usize) -> Outcome {

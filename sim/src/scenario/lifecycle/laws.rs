@@ -61,11 +61,15 @@ pub(super) struct History {
 impl History {
     /// `keeps_names` tells whether the step's host keeps the service's names without a container.
     pub(super) fn begin(&mut self, Step { host, project, action }: Step, keeps_names: bool) {
-        self.may_have_moved |=
-            matches!(action, Action::Undo | Action::Promote | Action::AllowCopies);
+        self.may_have_moved |= matches!(
+            action,
+            Action::Undo | Action::ForceUndo | Action::Promote | Action::AllowCopies
+        );
         self.names = match (action, self.names) {
-            (Action::Undo, Some(Names::WithData(first))) if first != host => self.names,
-            (Action::Undo, _) => None,
+            (Action::Undo | Action::ForceUndo, Some(Names::WithData(first))) if first != host => {
+                self.names
+            }
+            (Action::Undo | Action::ForceUndo, _) => None,
             (Action::Down, Some(Names::Promoted(of))) if project == Project::Shop && of == host => {
                 self.names.filter(|_| keeps_names)
             }
@@ -87,6 +91,10 @@ impl History {
         namesakes: usize,
     ) {
         let is_done = result == Some(true);
+        // A failed `up --force-recreate` removes a copy, as `down` does.
+        if (action, project) == (Action::Up, Project::Shop) && !is_done {
+            self.names.take_if(|it| matches!(*it, Names::Copied(_, copy) if copy == host));
+        }
         match (action, result) {
             (_, Some(false)) => {}
             (Action::PolicyAdd(rule) | Action::PolicyRm(rule), _) => {
@@ -301,7 +309,7 @@ impl Lab<'_> {
     fn check_names(&mut self, holders: &[usize]) -> Outcome {
         let replica = self.replica(self.hosts.len() - 1);
         let projects = replica.projects();
-        let allows_copies = projects.choice(Project::Shop.name(), SERVICE).allows_copies;
+        let allows_copies = allows_copies(projects);
         let (law, holds) = match self.history.names {
             None => (NAMES_STAY, true),
             Some(Names::Everywhere) => {
@@ -354,6 +362,17 @@ impl History {
         self.removing.clear();
         self.adding.clear();
     }
+}
+
+/// Whether the last known command for the database is `allow-copies`.
+pub(super) fn allows_copies(projects: &Projects) -> bool {
+    let database = Instance {
+        project: Project::Shop.name().into(),
+        service: SERVICE.into(),
+        network_names: [Project::Shop.network()].into(),
+        ..Instance::default()
+    };
+    projects.choice(&database).allows_copies
 }
 
 /// Finds a copy and its original, on a network that both their hosts still use for the project.

@@ -1,9 +1,9 @@
 //! A model of the Docker plugin's shell, which fetches snapshots and applies the real decisions.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::{
-    compose::Instance,
+    compose::{Instance, InstanceOrigin},
     networks::{CreateNetwork, Network, RemovalIntent},
 };
 use netnode_lifecycle::{
@@ -12,7 +12,7 @@ use netnode_lifecycle::{
     docker::{PROVISIONAL_PREFIX, Spec, create_request, definition, wanted_name, with_subnet},
     ids::{ClusterId, DockerId},
     mirroring::{self, Snapshot, Step, is_unclaimed},
-    service_names::{self, DataContainer, Write},
+    service_names::{self, DataContainer, Host, Write},
     stored::{Link, Role, StoredNetwork},
 };
 
@@ -24,6 +24,7 @@ use super::{
 };
 
 const MAX_ROUNDS: usize = 8;
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Lab<'_> {
     /// Handles `CreateNetwork`.
@@ -209,33 +210,50 @@ impl Lab<'_> {
             .map_or(Ok(()), |it| self.remove_network(host, it, RemovalIntent::Unused))
     }
 
+    /// Handles the `Join` of a new database container.
+    pub(super) fn admit_database(&mut self, host: usize) -> Done {
+        let Some(DataContainer { instance, .. }) = self.data_container(host) else { return Ok(()) };
+        if self.replica(host).projects().own_instance(&instance).is_none() {
+            self.await_sync(host, FIRST_SYNC_TIMEOUT)?;
+        }
+        let (replica, now_us) = (self.replica(host), self.now_us(host).cast_signed());
+        let (projects, service) = (replica.projects(), (Project::Shop.name(), SERVICE));
+        let is_holder =
+            projects.own_instance(&instance).is_some_and(|it| projects.holder_over(it).is_none());
+        let placed = service_names::placed_elsewhere(projects, service, &instance.network_names);
+        if !is_holder && !placed.is_empty() {
+            return refused("the database is placed on other hosts");
+        }
+        match service_names::admit(projects, &instance, now_us) {
+            Ok(row) => row.map_or(Ok(()), |row| self.set_row(host, &host_id(host), &row, true)),
+            Err(holder) => refused(&format!("n{} holds the database", holder.host)),
+        }
+    }
+
     /// This host's database in the project that uses `netdbctl compose`.
     pub(super) fn data_container(&self, host: usize) -> Option<DataContainer> {
         let machine = &self.hosts[host];
         let container = machine.docker.containers.get(&Project::Shop).filter(|it| it.has_db)?;
-        let known =
-            machine.files.plugin.networks.get(&container.network).filter(|it| it.has_project());
+        let known = machine.files.plugin.networks.get(&container.network);
+        let network = known.and_then(StoredNetwork::cluster_id);
         let instance = Instance {
             project: Project::Shop.name().into(),
             service: SERVICE.into(),
-            networks: known
-                .and_then(StoredNetwork::cluster_id)
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            networks: network.iter().map(ToString::to_string).collect(),
+            network_names: network.iter().map(|_| container.network_name.clone()).collect(),
+            origin: InstanceOrigin::Start,
             is_lasting: self.has_named_volume,
             ..Instance::default()
         };
-        Some(DataContainer { instance, is_running: container.is_running })
+        Some(DataContainer { instance, activity: container.activity })
     }
 
+    /// A start is a single operation, which no review interrupts, and no step removes a volume.
     pub(super) fn record_instances(&mut self, host: usize) -> Done {
         let (replica, containers) = (self.replica(host), Vec::from_iter(self.data_container(host)));
+        let local = Host { id: host_id(host), containers, ..Host::default() };
         let now_us = self.now_us(host).cast_signed();
-        self.write_holders(
-            host,
-            service_names::record(replica.projects(), &host_id(host), &containers, now_us),
-        )
+        self.write_holders(host, service_names::record(replica.projects(), &local, now_us))
     }
 
     pub(super) fn write_holders(&mut self, host: usize, writes: Vec<Write>) -> Done {

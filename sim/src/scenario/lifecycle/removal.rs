@@ -74,10 +74,7 @@ impl Lab<'_> {
                 Verdict::Ask(hosts) => responses.extend(self.ask(host, &hosts, id)?),
                 Verdict::Refuse(Refusal::NotSynced) if may_wait_for_sync => {
                     may_wait_for_sync = false;
-                    let (until, scope) = (self.world.now() + SYNC_TIMEOUT, &self.scope);
-                    self.world.run_while(until, |it| {
-                        it.node(host).is_some_and(|it| !it.is_synced(scope))
-                    })?;
+                    self.await_sync(host, SYNC_TIMEOUT)?;
                 }
                 Verdict::Refuse(refusal) => {
                     return refused(&refusal.explain(&network.name, |it| format!("n{it}")).message);

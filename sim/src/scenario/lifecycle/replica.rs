@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     rc::Rc,
+    time::Duration,
 };
 
 use netdb_core::{entry::Entry, node::MemberState};
@@ -25,7 +26,10 @@ use super::{
     endpoints::{HOST_ONLY, OUTSIDE_DOCKER, RANGES},
     lab::{Lab, hash},
 };
-use crate::records::{bytes_of, read};
+use crate::{
+    broken::Outcome,
+    records::{bytes_of, read},
+};
 
 #[derive(Default)]
 pub(super) struct Replica {
@@ -84,6 +88,16 @@ impl Lab<'_> {
 
     pub(super) fn is_synced(&self, host: usize) -> bool {
         self.world.node(host).is_some_and(|node| node.is_synced(&self.scope))
+    }
+
+    /// Waits until a host is in sync, or until the timeout.
+    pub(super) fn await_sync(&mut self, host: usize, timeout: Duration) -> Outcome {
+        if !self.is_synced(host) {
+            let (until, scope) = (self.world.now() + timeout, &self.scope);
+            self.world
+                .run_while(until, |it| it.node(host).is_some_and(|it| !it.is_synced(scope)))?;
+        }
+        Ok(())
     }
 
     /// Whether the failure detector of `host` considers `other` alive.
@@ -148,7 +162,8 @@ impl Replica {
 
 fn on_host<T: DeserializeOwned>(key: &str, value: &[u8], own: &str) -> Option<OnHost<T>> {
     let (host, record) = (key.rsplit_once('/')?.1.to_owned(), serde_json::from_slice(value).ok()?);
-    Some(OnHost { is_self: host == own, host_id: host.clone(), host, is_expired: false, record })
+    let (is_self, host_id) = (host == own, host.clone());
+    Some(OnHost { host_id, host, is_self, is_expired: false, is_lost: false, record })
 }
 
 fn to_api(id: NetworkId, listed: &Listed) -> Network {

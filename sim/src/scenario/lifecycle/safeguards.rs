@@ -65,7 +65,9 @@ impl Removals {
     pub(super) fn begin(&mut self, Step { host, project, action }: Step) {
         let is_ended = |need: Need| match action {
             Action::Keep(false) => need == Need::Kept,
-            Action::Undo => need == Need::Project(host) || need == Need::Container(host),
+            Action::Undo | Action::ForceUndo => {
+                need == Need::Project(host) || need == Need::Container(host)
+            }
             Action::Down | Action::Edit(_) => need == Need::Container(host),
             _ => false,
         };

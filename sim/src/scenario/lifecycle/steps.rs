@@ -8,7 +8,7 @@ use netnode_lifecycle::{
     cluster::KEPT_TABLE,
     docker::COMPOSE_PROJECT,
     mirroring::Undo,
-    service_names::{self, Command, Write},
+    service_names::{self, Activity, Command, Target, Write},
 };
 
 use super::{
@@ -35,6 +35,8 @@ pub(super) enum Action {
         has_db: bool,
     },
     Undo,
+    /// `netdbctl compose undo --force`.
+    ForceUndo,
     Promote,
     AllowCopies,
     PolicyAdd(&'static str),
@@ -73,8 +75,10 @@ impl Step {
             (Project::Shop, 2..) if !takes_part => Action::Compose,
             (Project::Shop, 5) => Action::Compose,
             (Project::Shop, 6 | 7) if docker.is_running(project) => Action::Promote,
-            (Project::Shop, 6 | 7) => Action::Undo,
+            (Project::Shop, 6) => Action::Undo,
+            (Project::Shop, 7) => Action::ForceUndo,
             (Project::Shop, 8) => Action::AllowCopies,
+            (Project::Shop, 9) => Action::Promote,
             (Project::Shop, 20 | 21) => Action::Place { has_db: draws.index(2) == 0 },
             (Project::Blog, 20) => Action::Keep(draws.index(2) == 0),
             (Project::Blog, 21) => Action::NetworkRm,
@@ -115,9 +119,9 @@ impl Lab<'_> {
                 lab.hosts[host].docker.subnet = subnet;
                 lab.compose_down(host, project)
             }
-            Action::Compose => lab.take_part(host),
+            Action::Compose => lab.take_part(host, !lab.hosts[host].docker.omits_db),
             Action::Place { has_db } => lab.place(host, has_db),
-            Action::Undo => lab.undo(host),
+            Action::Undo | Action::ForceUndo => lab.undo(host, action == Action::ForceUndo),
             Action::Promote => lab.choose_holder(host, Command::Promote),
             Action::AllowCopies => lab.choose_holder(host, Command::AllowCopies),
             Action::PolicyAdd(rule) => lab.add_rule(host, &name, rule),
@@ -196,19 +200,17 @@ impl Lab<'_> {
 
     /// `netdbctl compose place`.
     fn place(&mut self, host: usize, has_db: bool) -> Done {
-        let container = self.hosts[host].docker.containers.get(&Project::Shop);
-        let has_data = container.is_some_and(|it| it.has_db)
-            || self.replica(host).projects().instances.iter().any(|it| it.is_self);
-        if has_data && !has_db {
+        if !has_db && self.has_run_db(host) {
             return refused("the database has data on this host");
         }
-        self.take_part(host)?;
+        self.take_part(host, has_db)?;
         let [services, removed] =
             if has_db { [SERVICE, "web"] } else { ["web", SERVICE] }.map(|it| [it.into()].into());
         let row = Placement {
             project: Project::Shop.name().into(),
             services,
             removed,
+            networks: [Project::Shop.network()].into(),
             ..Placement::default()
         };
         self.set_row(host, &host_id(host), &row, true)?;
@@ -216,9 +218,18 @@ impl Lab<'_> {
         Ok(())
     }
 
+    fn has_run_db(&mut self, host: usize) -> bool {
+        self.data_container(host).is_some_and(|it| it.activity != Activity::New)
+            || self.replica(host).projects().instances.iter().any(|it| it.is_self)
+    }
+
     /// `netdbctl compose`.
-    fn take_part(&mut self, host: usize) -> Done {
+    fn take_part(&mut self, host: usize, has_db: bool) -> Done {
         let (project, replica) = (Project::Shop, self.replica(host));
+        let mut holders = replica.projects().remote_holders(project.name());
+        if has_db && self.has_run_db(host) && holders.any(|it| !it.record.is_promoted()) {
+            return refused("the database has run on this host, and another host holds it");
+        }
         if self.hosts[host].docker.network_of(project).is_some_and(|it| it.driver != DRIVER) {
             return refused("Docker already has a bridge with the network's name");
         }
@@ -248,8 +259,12 @@ impl Lab<'_> {
     }
 
     /// `netdbctl compose undo`.
-    fn undo(&mut self, host: usize) -> Done {
+    fn undo(&mut self, host: usize, is_forced: bool) -> Done {
         let (project, replica) = (Project::Shop, self.replica(host));
+        if !is_forced && !service_names::needed_elsewhere(replica.projects(), |_| false).is_empty()
+        {
+            return refused("this host holds a service that other hosts use");
+        }
         let cluster = &replica.cluster;
         let undo =
             Undo::new(project.name(), replica.projects(), &cluster.networks, cluster.is_synced);
@@ -283,12 +298,10 @@ impl Lab<'_> {
     /// `netdbctl compose promote` and `allow-copies`.
     fn choose_holder(&mut self, host: usize, command: Command) -> Done {
         let (replica, now_us) = (self.replica(host), self.now_us(host).cast_signed());
-        let writes = service_names::command(
-            replica.projects(),
-            command,
-            (Project::Shop.name(), SERVICE),
-            now_us,
-        );
+        let target =
+            Target { project: Project::Shop.name(), service: SERVICE, ..Target::default() };
+        let writes =
+            service_names::command(replica.projects(), &host_id(host), (command, target), now_us);
         self.write_holders(host, writes.or_else(|it| refused(&it))?)
     }
 }

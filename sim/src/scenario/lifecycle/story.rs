@@ -117,7 +117,8 @@ fn depends_on_timing(lab: &mut Lab<'_>, Step { host, project, action }: Step) ->
     let may_replace = project == Project::Blog
         && lab.hosts[host].docker.subnet != Subnet::Allocated
         && lab.replica(host).find(&project.network()).is_some();
-    lab.world.is_torn() && (action == Action::Undo || (action == Action::Up && may_replace))
+    let is_undo = matches!(action, Action::Undo | Action::ForceUndo);
+    lab.world.is_torn() && (is_undo || (action == Action::Up && may_replace))
 }
 
 /// Returns `None` for the steps that can't be replayed. The real project has only one service, a real `network rm` also
@@ -132,6 +133,7 @@ fn words(action: Action) -> Option<(&'static str, Option<String>)> {
         Action::Compose => ("compose", None),
         Action::Place { has_db: true } => ("place", None),
         Action::Undo => ("undo", None),
+        Action::ForceUndo => ("force-undo", None),
         Action::Promote => ("promote", None),
         Action::AllowCopies => ("allow-copies", None),
         Action::PolicyAdd(rule) => ("policy-add", Some(rule.into())),
