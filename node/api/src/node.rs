@@ -142,6 +142,15 @@ pub struct Rejoined {
     pub warnings: Vec<String>,
 }
 
+/// Query parameters for leaving the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Leave {
+    /// Leave even if this host has the data of a service that other hosts use. Another host can then start the service
+    /// with old or empty data.
+    pub force: bool,
+}
+
 /// The result of leaving the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Left {

@@ -193,6 +193,9 @@ pub(crate) enum Command {
         /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
+        /// Leave even if other hosts use a service whose data is on this host
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         json: Json,
     },

@@ -26,6 +26,7 @@
 //! | `HandOvers` | the tasks that report an interface's sandbox after `Join` | its list of tasks |
 //! | `Policies` | applying a container's network policy before the container starts | the labels from Compose files |
 //! | `Services` | finding and creating services | one choice of virtual addresses at a time |
+//! | `Holders` | keeping a service with data on one host | one decision about this host's rows at a time |
 //! | `Publisher` | publishing the ports from a label | one publication at a time |
 //! | `Starting` | the weights of backends whose health check has not passed yet | its list of backends |
 //! | `Unhealthy` | whether an unhealthy container is its service's only container | its list of containers |
@@ -100,7 +101,10 @@ use networks::{follow::follow_networks, ipam, registry::Registry, removal};
 pub use notes::{Note, Notes};
 use protocol::read;
 pub use services::usage::{USAGE, Usages, listed_as};
-use services::{catalog::Services, publish::Publisher, starting::Starting, unhealthy::Unhealthy};
+use services::{
+    catalog::Services, holders::Holders, publish::Publisher, starting::Starting,
+    unhealthy::Unhealthy,
+};
 pub use shutdown::Shutdown;
 use socket::PluginSocket;
 
@@ -238,6 +242,7 @@ struct Plugin {
     hand_overs: HandOvers,
     policies: Policies,
     services: Services,
+    holders: Holders,
     publisher: Publisher,
     starting: Starting,
     unhealthy: Unhealthy,
@@ -251,6 +256,7 @@ impl Plugin {
             hand_overs: HandOvers::default(),
             policies: Policies::default(),
             services: Services::default(),
+            holders: Holders::default(),
             publisher: Publisher::default(),
             starting: Starting::default(),
             unhealthy: Unhealthy::default(),

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::values::Driver;
+use netnode_api::{compose::InstanceKey, values::Driver};
 use netnode_lifecycle::{
     ids::DockerId,
     stored::{Role, StoredNetwork, StoredNetworks},
@@ -16,7 +16,12 @@ use netnode_lifecycle::{
 use netnode_runtime::{lock, state_file::StateFile};
 use serde::{Deserialize, Serialize};
 
-use crate::{engine::NetworkSettings, error::Result, health::StopPeriod};
+use crate::{
+    engine::NetworkSettings, error::Result, health::StopPeriod, labels::host_projects::HostProjects,
+};
+
+/// The names of cluster networks, by ID.
+pub(crate) type ClusterNetworks = BTreeMap<String, String>;
 
 /// The content of the state file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -37,6 +42,23 @@ pub(crate) struct StoredState {
     /// host that has never run such a release.
     #[serde(skip_serializing_if = "Option::is_none")]
     upgraded_at_us: Option<u64>,
+    #[serde(skip_serializing_if = "HostProjects::is_empty")]
+    pub(crate) host_projects: HostProjects,
+    /// `None` until Docker has first answered after an upgrade from release 0.5.0 or earlier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) inherited: Option<Inherited>,
+}
+
+/// What ran on this host before it was upgraded, and therefore keeps working as it did.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Inherited {
+    /// The Compose projects, which keep their names in the cluster.
+    pub(crate) projects: BTreeSet<String>,
+    /// The services that may also run on other hosts.
+    pub(crate) holders: BTreeSet<InstanceKey>,
+    /// The projects and services that ran although they were placed on other hosts.
+    pub(crate) misplaced: BTreeSet<(String, String)>,
 }
 
 /// A container that release 0.3 has disconnected from a Docker network, and has not connected again.
@@ -100,17 +122,29 @@ impl State {
         lock(&self.content).stored.docker.networks.get(id).cloned()
     }
 
-    /// The cluster's IDs of those networks of a container that `netdbctl compose` created. A container that has never
-    /// run has only the names of its networks.
-    pub(crate) fn project_networks(&self, on: &NetworkSettings) -> BTreeSet<String> {
+    /// A container's networks that span hosts. A container that has never run has only the names of its networks.
+    pub(crate) fn cluster_networks(&self, on: &NetworkSettings) -> ClusterNetworks {
         let content = lock(&self.content);
-        let all = content.stored.docker.networks.iter().filter(|(_, it)| it.has_project());
-        let used = all.filter(|(id, known)| {
-            on.networks.iter().any(|(name, it)| {
-                **id == it.network_id || (it.network_id.is_empty() && known.name() == Some(name))
-            })
+        let all = &content.stored.docker.networks;
+        let used = on.networks.iter().filter_map(|(name, it)| match it.network_id.as_str() {
+            "" => all.values().find(|known| known.name() == Some(name)),
+            id => all.get(id),
         });
-        used.filter_map(|(_, it)| Some(it.cluster_id()?.to_string())).collect()
+        used.filter_map(spanning).collect()
+    }
+
+    /// The ID and the name of a Docker network's cluster network, if that spans hosts.
+    pub(crate) fn cluster_network(&self, id: &str) -> Option<(String, String)> {
+        spanning(lock(&self.content).stored.docker.networks.get(id)?)
+    }
+
+    pub(crate) fn host_projects(&self) -> HostProjects {
+        lock(&self.content).stored.host_projects.clone()
+    }
+
+    /// Whether the record of the upgrade exists, and has a property.
+    pub(crate) fn is_inherited(&self, has: impl FnOnce(&Inherited) -> bool) -> bool {
+        lock(&self.content).stored.inherited.as_ref().is_some_and(has)
     }
 
     /// Whether the Docker network with this ID is a netnode overlay.
@@ -123,7 +157,9 @@ impl State {
         let mut content = lock(&self.content);
         if content.stored == StoredState::default() {
             // A new host has nothing to save yet, so the value is written with the first change.
-            (content.stored.upgraded_at_us, content.saved.upgraded_at_us) = (Some(0), Some(0));
+            content.stored.upgraded_at_us = Some(0);
+            content.stored.inherited = Some(Inherited::default());
+            content.saved = content.stored.clone();
         } else if content.stored.upgraded_at_us.is_none() {
             let now_us = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
             content.stored.upgraded_at_us = Some(now_us.try_into().unwrap_or(u64::MAX));
@@ -185,6 +221,11 @@ impl State {
         }
         Ok(changed)
     }
+}
+
+fn spanning(known: &StoredNetwork) -> Option<(String, String)> {
+    let id = known.cluster_id().filter(|_| !known.is_local())?;
+    Some((id.to_string(), known.name()?.to_owned()))
 }
 
 #[cfg(test)]

@@ -1,18 +1,24 @@
 //! Reads the tables of `netdbctl compose`.
 
 use netdb::{NetDb, NodeId, Stopped};
-use netnode_api::compose::{HostRow, OnHost, Projects};
+use netnode_api::compose::{HostRow, Instance, OnHost, Projects};
+use netnode_plan::records::LOST;
 use serde::de::DeserializeOwned;
 
-use super::tables::cluster_table;
+use super::tables::{cluster_table, text_by_node};
 
-/// Omits the facts about other hosts' releases, because only `netdbctl` needs them.
+/// A removed or replaced host has no placement, but still holds its services.
 pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
-    let (participants, instances) = (records(db).await?, records(db).await?);
-    let (placements, pins) = (records(db).await?, records(db).await?);
-    let pin_uses = records(db).await?;
-    let mut all =
-        Projects { participants, instances, placements, pins, pin_uses, ..Projects::default() };
+    let mut all = Projects {
+        participants: records(db).await?,
+        instances: records(db).await?,
+        label_uses: records_in(db, Instance::LABEL_TABLE).await?,
+        placements: records(db).await?,
+        pins: records(db).await?,
+        pin_uses: records(db).await?,
+        ..Projects::default()
+    };
+    all.placements.retain(|it| !it.is_lost);
     all.restore_originals();
     Ok(all)
 }
@@ -22,12 +28,24 @@ pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
 pub(crate) async fn records<T: HostRow + DeserializeOwned>(
     db: &NetDb,
 ) -> Result<Vec<OnHost<T>>, Stopped> {
-    let rows = cluster_table(db, T::TABLE).await?.list("").await?;
+    records_in(db, T::TABLE).await
+}
+
+async fn records_in<T: DeserializeOwned>(
+    db: &NetDb,
+    table: &'static str,
+) -> Result<Vec<OnHost<T>>, Stopped> {
+    let rows = cluster_table(db, table).await?.list("").await?;
     if rows.is_empty() {
         return Ok(Vec::new());
     }
     let (admitted, roster, members) =
         (db.admitted().await?, db.roster().await?, db.members().await?);
+    let lost = if roster.nodes.values().any(|it| it.is_given_up) {
+        text_by_node(&cluster_table(db, LOST).await?).await?.into_iter().map(|it| it.0).collect()
+    } else {
+        Vec::new()
+    };
     let decode = |key: &[u8], value: &[u8]| {
         let node: NodeId = str::from_utf8(key).ok()?.rsplit_once('/')?.1.parse().ok()?;
         let state = roster.nodes.get(&node).copied().unwrap_or_default();
@@ -38,6 +56,7 @@ pub(crate) async fn records<T: HostRow + DeserializeOwned>(
             host: name.unwrap_or(first_name).to_string(),
             is_self: node == db.id(),
             is_expired: state.is_given_up,
+            is_lost: state.is_given_up && lost.contains(&node),
             record: serde_json::from_slice(value).ok()?,
         })
     };

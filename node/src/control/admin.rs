@@ -9,7 +9,7 @@ use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
     keys::{Keys, RotateToken, Token},
-    node::{Left, Member, MemberState, Reloaded, Stats, Status},
+    node::{Leave, Left, Member, MemberState, Reloaded, Stats, Status},
     settings::Setting,
 };
 use tokio::sync::oneshot;
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use super::{
     Control, DaemonCommand, convert,
     names::Names,
-    problem::{ApiError, JsonBody},
+    problem::{ApiError, JsonBody, Params},
     upgrade,
 };
 use crate::diagnose::{
@@ -237,7 +237,13 @@ pub(super) async fn settings(
     Ok(Json(answer.await.map_err(|_| Stopped)?))
 }
 
-pub(super) async fn leave(State(control): State<Arc<Control>>) -> Result<Json<Left>, ApiError> {
+pub(super) async fn leave(
+    State(control): State<Arc<Control>>,
+    Params(Leave { force }): Params<Leave>,
+) -> Result<Json<Left>, ApiError> {
+    if !force {
+        super::held_services::check_none_is_needed(&control.db).await?;
+    }
     let subject = (Kind::Host, control.db.name().as_str(), None);
     control.record_event(subject, Action::Other, "leaving the cluster").await;
     let Json(wireguard) = super::wireguard::show(State(Arc::clone(&control))).await?;

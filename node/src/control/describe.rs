@@ -75,6 +75,7 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (PODMAN_CLAIMS_TABLE, &[plugin_key]),
     (Participation::TABLE, &[plugin_key, json_value]),
     (Instance::TABLE, &[plugin_key, json_value]),
+    (Instance::LABEL_TABLE, &[plugin_key, json_value]),
     (Placement::TABLE, &[plugin_key, json_value]),
     (Pin::TABLE, &[plugin_key, json_value]),
     (PinUse::TABLE, &[plugin_key, json_value]),

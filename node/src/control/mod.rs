@@ -21,6 +21,7 @@ mod evict;
 mod find;
 mod findings;
 pub(crate) mod health;
+mod held_services;
 mod hosts;
 mod ipam;
 mod journal;

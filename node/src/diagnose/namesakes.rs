@@ -7,7 +7,7 @@ use netnode_plan::{
     tables::catalog::{Claim, Scope},
 };
 
-use super::{Context, Fault, Reason, advice::RECREATE_SERVICE, doctor::docker};
+use super::{Context, Fault, Reason, advice::RECREATE_SERVICE};
 use crate::cluster::{
     members::{host_list, host_name_in},
     projects,
@@ -62,7 +62,8 @@ async fn explain(
          Containers on one network cannot reach containers on the other"
     );
     let (users, is_used) = (docker_hosts(context, newer).await?, context.endpoints.is_used(newer));
-    if let Some(user) = projects::read(&context.db).await?.users_of(&newer.to_string()).next() {
+    let projects = projects::read(&context.db).await?;
+    if let Some(user) = projects.users_of(&newer.to_string()).next() {
         let (directory, host) = (&user.record.directory, &user.host);
         let advice =
             format!("Run `netdbctl compose` in {directory} on host {host}, and follow its steps");
@@ -77,9 +78,15 @@ async fn explain(
     }
     let members = context.db.members().await?;
     let hosts = host_list(users.iter().map(|node| host_name_in(&members, *node)));
-    let usages = docker::usages(&context.db, None).await?;
-    let caution = usages.with_data_on_both(&newer.to_string(), &older.to_string()).map(|service| {
-        format!("first remove one copy of service {service}, which keeps separate data on each network. Then ")
+    let on = |network: NetworkId| {
+        let all = projects.instances.iter().map(|it| &it.record);
+        all.filter(move |it| it.networks.contains(&network.to_string()))
+    };
+    let caution = on(newer).find(|it| on(older).any(|other| other.is_same_service(it))).map(|it| {
+        format!(
+            "first remove one copy of {}, which keeps separate data on each network. Then ",
+            it.shown_service()
+        )
     });
     // `docker compose down` would detach anonymous volumes, and another project name would select empty volumes.
     let advice = format!(

@@ -137,7 +137,7 @@ impl Publisher {
         let by_key: BTreeMap<_, _> =
             on_wanted.filter_map(|(id, it)| Some((it.key.as_ref()?, (*id, it.network)))).collect();
         let (mut rows, mut oversized) = (Rows::new(), BTreeSet::new());
-        for (id, local) in &listing.containers {
+        for (id, local) in listing.containers.iter().filter(|(_, it)| !it.is_copy) {
             let container = &local.description;
             let networks = listing.placement_of(local).networks.values();
             let endpoints = networks.filter_map(|on| by_key.get(on.endpoint_key.as_ref()?));

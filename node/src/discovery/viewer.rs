@@ -174,7 +174,8 @@ impl Viewer {
     /// Docker.
     fn view(&self, inputs: &Inputs<'_>, networks: &BTreeMap<NetworkId, &str>) -> View {
         let host: Arc<str> = self.db.name().as_str().into();
-        let locals = inputs.listing.containers.iter().map(|(id, local)| Container {
+        let locals = inputs.listing.containers.iter().filter(|(_, it)| !it.is_copy);
+        let locals = locals.map(|(id, local)| Container {
             id: id.clone(),
             host: Arc::clone(&host),
             is_local: true,

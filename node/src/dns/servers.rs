@@ -17,7 +17,7 @@ use futures_util::{StreamExt, stream};
 use netnode_api::doctor::Cause;
 use netnode_dns::{Access, Client, Forwarder, OpenSocket, wire::Via};
 use netnode_kernel::{
-    DnsSockets, ENGINE_RESOLVER, Namespace, NamespaceId, Sandboxes as OpenSandboxes,
+    DnsSockets, ENGINE_RESOLVER, EngineGuard, Namespace, NamespaceId, Sandboxes as OpenSandboxes,
     connect_to_resolver, end_dns_redirect, guard_engine, is_dns_redirected, is_routed_to_host,
     open_dns_sockets, redirect_podman, reuse_dns_sockets,
 };
@@ -105,7 +105,7 @@ struct Server {
     checked_at: Option<Instant>,
     /// Whether firewall rules block the container's access to Docker's embedded resolver. `None` until it is first set,
     /// because such rules may be left from before netnode restarted.
-    is_guarded: Option<bool>,
+    guard: Option<Guard>,
     /// The addresses of Podman's resolver whose queries are redirected to this server. `None` until it is first set,
     /// because redirects may be left from before netnode restarted.
     podman_resolvers: Option<Vec<IpAddr>>,
@@ -126,7 +126,7 @@ impl Server {
 
     /// Removes the rules that would outlive the server.
     async fn remove_rules(&mut self, at: SocketAddr) -> io::Result<()> {
-        self.set_guarded(false).await?;
+        self.set_guard(Guard::Open).await?;
         let Some(redirect) = self.files.get(2).map(OwnedFd::try_clone) else { return Ok(()) };
         spawn_blocking(move || end_dns_redirect(redirect?, at)).await?
     }
@@ -145,18 +145,30 @@ impl Server {
     }
 
     /// Blocks or unblocks Docker's resolver in the sandbox.
-    async fn set_guarded(&mut self, is_guarded: bool) -> io::Result<()> {
-        if self.is_guarded != Some(is_guarded)
+    async fn set_guard(&mut self, guard: Guard) -> io::Result<()> {
+        if self.guard != Some(guard)
             && let [udp, _tcp, redirect @ ..] = &*self.files
         {
             let port = UdpSocket::from(udp.try_clone()?).local_addr()?.port();
             let redirect = redirect.first().map(OwnedFd::try_clone).transpose()?;
-            let (netns, port) = (Arc::clone(&self.namespace), is_guarded.then_some(port));
-            spawn_blocking(move || guard_engine(&netns, redirect, port)).await??;
-            self.is_guarded = Some(is_guarded);
+            let rules = EngineGuard { only_port: port, admits_own_queries: guard == Guard::Copy };
+            let (netns, rules) =
+                (Arc::clone(&self.namespace), (guard != Guard::Open).then_some(rules));
+            spawn_blocking(move || guard_engine(&netns, redirect, rules)).await??;
+            self.guard = Some(guard);
         }
         Ok(())
     }
+}
+
+/// Why a sandbox must not reach Docker's resolver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Guard {
+    Open,
+    /// The resolver would answer with a hidden copy of a service.
+    Copy,
+    /// Egress rules limit the sandbox's names.
+    Egress,
 }
 
 impl Drop for Server {
@@ -277,16 +289,22 @@ impl Servers {
         }
     }
 
-    /// Blocks the sandbox's access to Docker's embedded resolver if its egress rules restrict DNS names, and unblocks
-    /// it otherwise. Then publishes the status of the sandbox's DNS server.
+    /// Blocks or unblocks the sandbox's access to Docker's embedded resolver. Then publishes the status of the sandbox's
+    /// DNS server.
     async fn update_guard(&mut self, path: &str) {
         let Some(server) = self.running.get_mut(path) else { return };
-        let is_limited = self.store.policies.limits_names(path);
-        let status = match server.set_guarded(is_limited).await {
-            Err(error) if is_limited => Err(format!(
-                "DNS queries can bypass the egress rules: failed to block Docker's resolver: {error}"
-            )),
-            _ => Ok(()),
+        let (guard, risk) = if self.store.policies.limits_names(path) {
+            (Guard::Egress, Some("bypass the egress rules"))
+        } else if self.store.sees_copy(path) {
+            (Guard::Copy, Some("reach a hidden copy while netnode is stopped"))
+        } else {
+            (Guard::Open, None)
+        };
+        let status = match server.set_guard(guard).await.err().zip(risk) {
+            Some((error, risk)) => {
+                Err(format!("DNS queries can {risk}: failed to block Docker's resolver: {error}"))
+            }
+            None => Ok(()),
         };
         self.publish_status(path.to_owned(), status);
     }
@@ -370,7 +388,7 @@ impl Servers {
             task: task.abort_handle(),
             files,
             checked_at,
-            is_guarded: None,
+            guard: None,
             podman_resolvers: None,
         };
         self.running.insert(path, server);

@@ -134,6 +134,13 @@ impl NameStore {
         }
     }
 
+    /// Whether a sandbox's Docker container shares a network with a hidden copy on this host.
+    pub(super) fn sees_copy(&self, path: &str) -> bool {
+        let (data, index) = (self.read(), self.inventory.read());
+        let described = data.containers.get(path).and_then(|it| it.find_description(&index));
+        described.is_some_and(|it| it.resolver.sees_copy())
+    }
+
     pub(super) fn has_podman_containers(&self) -> bool {
         !self.read().podman_ids.is_empty()
     }

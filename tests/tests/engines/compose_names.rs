@@ -16,6 +16,9 @@ use crate::{
 /// server accepts only numeric addresses.
 const OWN_NAME: &str = "$(nslookup -type=a web. | grep -m1 -o '10[.][0-9.]*$'):80";
 
+/// Makes hosts share a project that has only external networks.
+pub(crate) const REPLICATED: &str = "--label=netnode.replicated=true";
+
 /// Starts a container of a Compose service on its networks, without the slow Compose 1.
 pub(crate) async fn start(
     machine: &Machine,
@@ -63,12 +66,14 @@ async fn local_compose_names_take_precedence_even_after_restarts(mut engines: En
     a.docker(&["network", "create", "app_default"]).await.unwrap();
     wait_network(b, "shared", true).await;
     start(b, ("other", "redis"), &["shared"], &[], &serving("foreign", "80")).await;
-    start(b, ("app", "web"), &["shared"], &[], &serving("b", OWN_NAME)).await;
+    start(b, ("app", "web"), &["shared"], &[REPLICATED], &serving("b", OWN_NAME)).await;
     b.container("client", &["--network=shared"], &[]).await.unwrap();
     // This server resolves its own service name and binds to the result. It therefore starts only if the name resolves
     // to the container itself, not to the service's virtual IP or to the other replica.
     let always = ["--restart=always"];
-    let web = start(a, ("app", "web"), &["shared"], &always, &serving("a", OWN_NAME)).await;
+    let web =
+        start(a, ("app", "web"), &["shared"], &[always[0], REPLICATED], &serving("a", OWN_NAME))
+            .await;
     wait_served(b, "web", &["a", "b"]).await;
     let own = "for n in $(seq 12); do wget -qO- http://web/; done | uniq";
     wait_output(a, &web, own, "a").await;

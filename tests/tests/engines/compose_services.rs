@@ -7,7 +7,7 @@ use netdb_tests::{engines::Engines, node::Node, wait::until};
 use netnode_api::doctor::Cause;
 
 use crate::{
-    compose_names::{serving, start},
+    compose_names::{REPLICATED, serving, start},
     docker::{CREATE, findings, wait_network},
     docker_edits::wait_served,
     docker_labels::{wait_note, wait_port},
@@ -33,15 +33,18 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     a.container("client", &["--network=net"], &[]).await.unwrap();
     let health =
         ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-start-period=1h"];
-    let flags = [&health[..], &["--volume=data:/data", "--label=netnode.publish=8100:80"]].concat();
+    let flags =
+        [&health[..], &["--volume=data:/data", "--label=netnode.publish=8100:80", REPLICATED]]
+            .concat();
     let web = start(a, WEB, &["net"], &flags, &serving("a", "80")).await;
     wait_port(b, 8100, "a").await;
+    let allow = ["compose", "-p", "shop", "allow-copies", "web"];
+    n2.netdbctl(&allow).await.unwrap().succeeded().unwrap();
     // Start a container on the second host that publishes port 8100 through Docker, although its service already
     // publishes that port through a netnode label. netnode must report the conflict.
     start(b, WEB, &["net"], &[&flags[..], &["--publish=8100:80"]].concat(), &serving("b", "80"))
         .await;
     wait_note(n2, "endpoint", "port 8100 is in both `ports:` and the label", true).await;
-    wait_note(n1, "service", "writable volume (/data) on each of the hosts n1, n2", true).await;
 
     wait_served(a, "web", &["a", "b"]).await;
     b.docker(&["exec", &web, "touch", "/well"]).await.unwrap();
@@ -74,13 +77,12 @@ async fn starting_containers_volumes_and_ports_behave_as_documented(engines: Eng
     let labels =
         ["netnode.volumes=per-host", "netnode.prefer-local=true", "netnode.publish=8101:80@host"];
     let labels = labels.into_iter().flat_map(|label| ["--label", label]);
-    let flags: Vec<&str> = labels.chain(["--volume=data:/data"]).collect();
+    let flags: Vec<&str> = labels.chain(["--volume=data:/data", REPLICATED]).collect();
     start(b, WEB, &["net"], &flags, &serving("b", "80")).await;
     wait_ready(n1, 2, 2).await;
     wait_served(a, "web", &["a"]).await;
     wait_port(a, 8101, "a").await;
     wait_port(b, 8101, "b").await;
-    wait_note(n1, "service", "writable volume", false).await;
 }
 
 const FILE: &str = "

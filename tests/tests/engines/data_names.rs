@@ -4,14 +4,16 @@ use std::fs;
 
 use anyhow::ensure;
 use netdb_tests::{
+    command,
     engines::{IMAGE, Machine},
     node::Node,
     wait::until,
 };
+use tokio::process::Command;
 
 use crate::{
     guides::{blocks, follow_in, save, wait_output},
-    vendor_networks::{resolve, run, start, wait_names, wait_remedies},
+    vendor_networks::{refused, run, start, start_copy, wait_names, wait_remedies},
 };
 
 /// `db` has a host name for each host, and `cache` has an anonymous volume.
@@ -28,6 +30,7 @@ networks: { front: { external: true } }
 volumes: { data: {} }
 "#;
 
+const SOCKET: &str = "/run/netnode/docker.sock";
 const GUIDE: &str = include_str!("../../../docs/guides/move-a-database.md");
 /// The project of the guide. `db` serves the files in its volume.
 const GUIDE_FILE: &str = r#"services:
@@ -40,8 +43,8 @@ volumes: { data: {} }
 async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_host_is_promoted() {
     let test =
         "after_down_a_database_keeps_its_names_on_all_networks_until_another_host_is_promoted";
-    let Some(engines) = start(test).await else { return };
-    let ([a, b], nodes) = (&engines.machines[..], &engines.cluster.nodes) else {
+    let Some(mut engines) = start(test).await else { return };
+    let ([a, b], nodes) = (&engines.machines[..], &mut engines.cluster.nodes) else {
         panic!("two hosts")
     };
     save([a, b], "shop/compose.yml", FILE);
@@ -58,21 +61,41 @@ async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_hos
     let promote = "netdbctl compose promote db";
     assert!(run(b, "netdbctl compose").await.contains(promote));
 
-    run(b, "ON=b docker compose up -d").await;
-    let copy = address(b, "database").await;
-    wait_names(b, &["db-b"], &[&copy]).await;
+    refused(b, "ON=b docker compose up -d", promote.trim_start_matches("netdbctl compose ")).await;
+    run(b, "netdbctl compose place cache --dry-run && docker compose up -d cache").await;
     wait_names(b, &["shop-cache-1"], &[&address(b, "shop-cache-1").await]).await;
-    assert_eq!(resolve(b, &["database", "database.front", "tasks.db"]).await, ["", "", ""]);
-    assert!(wait_remedies(b).await[0].contains("allow-copies"), "the host names differ");
-    for name in ["db", "database"] {
-        let why = run(b, &format!("! netdbctl why client {name}:80 2>&1")).await;
-        assert!(why.contains("promote db") && !why.contains("has just started"), "{why}");
-    }
+    let why = run(b, "! netdbctl why client db:80 2>&1").await;
+    assert!(why.contains("promote db") && !why.contains("has just started"), "{why}");
 
     run(a, "ON=a docker compose up -d db").await;
+    start_copy([a, b], "ON=b docker compose up -d").await;
+    let copy = address(b, "database").await;
     wait_names(b, &["database", "tasks.db", "db-a"], &[&address(a, "database").await]).await;
+    wait_names(b, &["db-b"], &[&copy]).await;
+    assert!(wait_remedies(b).await[0].contains("allow-copies"), "the host names differ");
+    let listed = format!("docker -H unix://{SOCKET} ps --format '{{{{.Names}}}}' | sort | xargs");
+    wait_output(b, ".", &listed, "client shop-cache-1").await;
+    run(a, "docker compose stop db").await;
+    wait_names(b, &["database", "database.front", "tasks.db"], &[]).await;
+    check_without_netnode(b, &mut nodes[1], &copy).await;
+
     run(b, promote).await;
     wait_names(b, &["database", "tasks.db", "db-b"], &[&copy]).await;
+}
+
+/// Docker's resolver must not answer with the copy while netnode is stopped.
+async fn check_without_netnode(host: &Machine, node: &mut Node, copy: &str) {
+    let pid = host.pid("client").await.unwrap().to_string();
+    until("Docker's resolver is blocked", async || {
+        let list = ["-t", &pid, "-n", "nft", "list", "table", "ip", "netnode-names-guard"];
+        command::run(Command::new("nsenter").args(list)).await?.succeeded()
+    })
+    .await
+    .unwrap();
+    node.kill().unwrap();
+    let lookup = "docker exec client timeout 2 nslookup -type=a database. || :";
+    assert!(!run(host, lookup).await.contains(copy));
+    node.start().await.unwrap();
 }
 
 #[tokio::test]
@@ -98,8 +121,7 @@ async fn the_guide_moves_a_database_with_its_data_and_leaves_no_copy() {
     follow_in([a, b], "shop", unpack).await;
     let command = unpack.lines().find_map(|it| it.strip_prefix("b# ")).unwrap();
     assert_eq!(run(b, &format!("! {command}")).await, "row", "existing data is not overwritten");
-    let warnings = run(b, "netdbctl compose place app db --dry-run 2>&1").await;
-    assert!(warnings.contains("netdbctl compose promote db"), "{warnings}");
+    refused(b, "netdbctl compose place app db", "netdbctl compose promote db").await;
     follow_in([a, b], "shop", start_new).await;
     follow_in([a, b], "shop", remove_old).await;
     wait_output(b, "shop", read, "42").await;

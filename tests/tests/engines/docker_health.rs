@@ -11,6 +11,7 @@ use netdb_tests::{
 };
 
 use crate::{
+    compose_names::REPLICATED,
     docker::{CREATE, wait_network},
     docker_edits::wait_served,
     docker_labels::wait_port,
@@ -84,7 +85,8 @@ async fn unhealthy_and_stopping_containers_get_no_requests_on_any_network(mut en
 async fn create_web(machine: &Machine, name: &str) {
     let labels = ["project=shop", "service=web", "oneoff=False"]
         .map(|it| format!("--label=com.docker.compose.{it}"));
-    let own = ["create", "--name", name, "--network=net", "--label=netnode.publish=8080:80"];
+    let own =
+        ["create", "--name", name, "--network=net", "--label=netnode.publish=8080:80", REPLICATED];
     let health = ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-retries=1"];
     let serve = format!("touch /well; echo {name} > /www/index.html; exec httpd -f -h /www");
     let labels = labels.each_ref().map(String::as_str);
@@ -175,7 +177,7 @@ async fn a_hidden_copy_is_no_replica_and_is_reachable_once_promoted_although_it_
     b.container("client", &["--network=front"], &[]).await.unwrap();
     run(a, "ON=a docker compose up -d").await;
     wait_output(node, "service ls", "unhealthy, but reachable from containers").await;
-    run(b, "ON=b docker compose up -d").await;
+    vendor_networks::start_copy([a, b], "ON=b docker compose up -d").await;
     // Ten checks take longer than the first host needs to notice a replica.
     until("the copy has failed ten health checks", async || {
         let format = "{{.State.Health.FailingStreak}}";

@@ -67,6 +67,7 @@ mod events;
 mod getting_started;
 mod guide_sequence;
 mod guides;
+mod holders;
 mod home_lab;
 mod host_access;
 mod kept_networks;

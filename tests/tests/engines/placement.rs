@@ -8,8 +8,9 @@ use netdb_tests::{
 use serde_json::{Value, json};
 
 use crate::{
+    docker::wait_network,
     guides::{blocks, follow_in, save, shell_in, wait_output},
-    vendor_networks::start,
+    vendor_networks::{refused, start},
 };
 
 const TUTORIAL: &str = include_str!("../../../docs/getting-started.md");
@@ -146,9 +147,11 @@ services:
   app: { image: bb, stop_signal: KILL }
 ";
     save([a, b], "shop/compose.yml", file);
-    run(a, "netdbctl compose place app && docker compose up -d").await;
     run(b, "docker compose up -d").await;
+    wait_network(a, "shop_default", true).await;
+    run(a, "netdbctl compose place app && docker compose up -d").await;
     wait_fault(b, "service app of project shop runs on this host").await;
+    refused(b, "docker compose up -d --force-recreate", "is placed on host").await;
 
     let added = "  db: { image: bb, stop_signal: KILL, volumes: ['data:/data'] }";
     save([a, b], "shop/compose.yml", &format!("{file}{added}"));
@@ -192,11 +195,6 @@ async fn wait_fault(host: &Machine, text: &str) {
 
 async fn plan(host: &Machine) -> Value {
     serde_json::from_str(&run(host, "netdbctl compose --json").await).unwrap()
-}
-
-async fn refused(host: &Machine, command: &str, reason: &str) {
-    let output = run(host, &format!("! {command} 2>&1")).await;
-    assert!(output.contains(reason), "{output}");
 }
 
 async fn run(host: &Machine, command: &str) -> String {

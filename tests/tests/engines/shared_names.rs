@@ -98,7 +98,8 @@ async fn a_shared_name_stays_with_the_clients_project_or_the_oldest_data(mut eng
     }
     let said = wait_output(n2, "doctor", "such as proxy, reach one_db").await;
     assert!(said.contains("no faults"), "{said}");
-    wait_output(n2, "service ls", "one_db already uses the DNS name db outside project two").await;
+    wait_output(n2, "service ls", "one_db-n1 already uses the DNS name db outside project two-n2")
+        .await;
     assert!(
         !wait_output(n2, "why two-app-1 db:80", "is service two_db").await.contains("ambiguous")
     );
@@ -124,7 +125,7 @@ async fn a_shared_name_stays_with_the_clients_project_or_the_oldest_data(mut eng
         "fault container: the name db on network shared does not work for proxy",
     )
     .await;
-    wait_output(n2, "why proxy db:80", "It leads to service one_db, even while").await;
+    wait_output(n2, "why proxy db:80", "It leads to service one_db-n1, even while").await;
     assert!(!wait_output(n1, "why one-app-1 sql:80", "one_db").await.contains("firewall"));
     wait_removed(n1, "one_job").await;
     wait_reached(b, "proxy", "db", "failed").await;
@@ -170,7 +171,7 @@ async fn a_service_with_an_anonymous_volume_keeps_its_name_only_for_its_own_proj
     wait_reached(a, &app, "web", "failed").await;
     let green = node.client().service("green_web").await.unwrap().service;
     assert!(!green.labels.contains_key(DATA_LABEL), "a review has marked the service");
-    let said = wait_output(node, "doctor", "`netdbctl service rm blue_web`").await;
+    let said = wait_output(node, "doctor", "`netdbctl service rm blue_web-n1`").await;
     assert!(said.contains("no faults"), "{said}");
 
     node.client().remove_service("blue_web").await.unwrap();

@@ -63,33 +63,22 @@ pub(crate) async fn install_netdbctl(engines: &Engines) {
 #[tokio::test]
 async fn a_project_network_behaves_like_a_bridge_and_hides_a_second_database() {
     let test = "a_project_network_behaves_like_a_bridge_and_hides_a_second_database";
-    let Some(mut engines) = start(test).await else { return };
+    let Some(engines) = start(test).await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     save([a, b], "shop/compose.yml", FILE);
     check_participation(a, b).await;
     check_addresses(a, b).await;
     check_copy(a, b).await;
     check_remedies(a, b).await;
-
-    use_fast_detection(&mut engines).await;
-    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    // A host that shuts down stops its containers first.
-    run(a, "docker compose stop db").await;
-    wait_names(b, DB_NAMES, &[]).await;
-    cut_off(a, &engines.cluster.nodes).await;
-    run(b, "docker compose up -d --force-recreate db").await;
-    wait_remedies(b).await;
-    assert_eq!(resolve(b, DB_NAMES).await, ["", "", ""]);
-
-    run(a, "ip link set eth0 up").await;
-    check_removal([a, b], &engines.cluster.nodes[0]).await;
+    check_update([a, b], &engines.cluster.nodes[0]).await;
+    check_removal([a, b]).await;
 }
 
-/// An update with `down` and `up` keeps the names from the copy. `undo` releases them, but never deletes policy rules.
-async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
+/// An update with `down` and `up` keeps the names from the copy.
+async fn check_update([a, b]: [&Machine; 2], first: &Node) {
     until("the first host knows of the copy", async || {
         let instances = first.client().projects().await?.instances;
-        ensure!(instances.iter().any(|it| it.record.has_copy));
+        ensure!(instances.iter().any(|it| it.is_self && it.record.has_copy));
         ensure!(instances.iter().any(|it| it.record.original.is_some()));
         Ok(())
     })
@@ -100,9 +89,17 @@ async fn check_removal([a, b]: [&Machine; 2], first: &Node) {
     let hosts_of_db =
         "netdbctl table dump -n _cluster -t docker-services --jsonl | grep -c shop_db/";
     wait_output(a, ".", hosts_of_db, "1").await;
+    wait_names(b, DB_NAMES, &[]).await;
     run(a, "docker compose up -d db").await;
     wait_names(b, DB_NAMES, &[&address(a, "database").await]).await;
-    run_json(a, "docker compose down && netdbctl compose undo").await;
+}
+
+/// `undo` neither gives the names to the copy, nor deletes policy rules.
+async fn check_removal([a, b]: [&Machine; 2]) {
+    refused(a, "docker compose down && netdbctl compose undo", "undo --force").await;
+    run_json(a, "netdbctl compose undo --force").await;
+    refused(b, "docker compose up -d --force-recreate db", "already has its data").await;
+    run(b, "netdbctl compose promote db && docker compose up -d db").await;
     wait_names(b, DB_NAMES, &[&address(b, "database").await]).await;
 
     run(b, "netdbctl policy isolate shop_default && docker rm -f client && docker compose down")
@@ -164,8 +161,8 @@ async fn check_addresses(a: &Machine, b: &Machine) {
 async fn check_copy(a: &Machine, b: &Machine) {
     let first = address(a, "database").await;
     wait_names(b, DB_NAMES, &[&first]).await;
-    run(b, "docker compose up -d").await;
-    assert_eq!(resolve(b, DB_NAMES).await, [first.as_str(); 3]);
+    start_copy([a, b], "docker compose up -d").await;
+    wait_names(b, DB_NAMES, &[&first]).await;
     wait_names(b, &["web"], &[&address(a, WEB).await, &address(b, WEB).await]).await;
     wait_remedies(a).await;
     assert_eq!(resolve(b, DB_NAMES).await, [first.as_str(); 3]);
@@ -183,7 +180,7 @@ async fn check_remedies(a: &Machine, b: &Machine) {
     }
     shell_in(b, ".", &remove).await.unwrap();
     wait_output(b, ".", "netdbctl doctor --json | grep 'second copy' | wc -l", "0").await;
-    run(b, "docker compose up -d").await;
+    start_copy([a, b], "docker compose up -d").await;
 }
 
 /// Waits until `doctor` reports a copy as a fault, and returns the commands in that finding.
@@ -228,6 +225,20 @@ async fn address(host: &Machine, container: &str) -> String {
 pub(crate) async fn run(host: &Machine, command: &str) -> String {
     println!("{command}");
     shell_in(host, "shop", command).await.unwrap()
+}
+
+/// Runs a command that must fail with this reason, and returns its output.
+pub(crate) async fn refused(host: &Machine, command: &str, reason: &str) -> String {
+    let output = run(host, &format!("! {{ {command}; }} 2>&1")).await;
+    assert!(output.contains(reason), "{output}");
+    output
+}
+
+/// Starts `db` on the second host with the command `up`, and gives its names back to the first host.
+pub(crate) async fn start_copy([a, b]: [&Machine; 2], up: &str) {
+    run(b, &format!("netdbctl compose promote db && {up}")).await;
+    wait_remedies(a).await;
+    run(a, "netdbctl compose promote db").await;
 }
 
 async fn run_json(host: &Machine, command: &str) -> serde_json::Value {

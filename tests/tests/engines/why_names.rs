@@ -43,7 +43,8 @@ async fn why_prefers_the_clients_project_and_explains_containers_that_lack_a_nam
     compose(machine, RUN, ("shop", "db"), "bridge").await;
     wait_output(node, why, "shop-db-1 on host n1 is only on Docker's default bridge").await;
     machine.docker(&["network", "connect", "shop", "shop-db-1"]).await.unwrap();
-    let all = "the name matches service shop_db (network shop), service blog_db (network blog)";
+    let all =
+        "the name matches service shop_db-n1 (network shop), service blog_db-n1 (network blog)";
     assert!(wait_output(node, why, all).await.contains("db is on network shop, but"));
     machine.docker(&["kill", "shop-db-1"]).await.unwrap();
     wait_output(node, why, "db is on network shop, but").await;

@@ -491,6 +491,11 @@ impl Client {
         self.call(op::LEAVE).await
     }
 
+    /// Like [`Self::leave`], even if this host has the data of a service that other hosts use.
+    pub async fn force_leave(&self) -> Result<Left, ClientError> {
+        self.call(op::LEAVE.query(&[("force", "true")])).await
+    }
+
     async fn get_text<R>(&self, op: Operation<(), (), R>) -> Result<String, ClientError> {
         let body = self.exchange(op.method, &op.target, Full::default()).await?;
         String::from_utf8(body.into())

@@ -66,7 +66,7 @@ pub const SETTINGS: Operation<(), (), Json<Vec<Setting>>> =
         .summary("List all settings with their values and sources");
 pub const RELOAD: Operation<(), (), Json<Reloaded>> = declare(Post, paths::RELOAD, "reload")
     .summary("Reload the settings that can change without a restart");
-pub const LEAVE: Operation<(), (), Json<Left>> =
+pub const LEAVE: Operation<crate::node::Leave, (), Json<Left>> =
     declare(Post, paths::LEAVE, "leave").summary("Leave the cluster permanently and stop netnode");
 pub const OPENAPI: Operation<(), (), JsonText> =
     declare(Get, paths::OPENAPI, "openapi").summary("Get this API description");

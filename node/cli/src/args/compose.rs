@@ -69,17 +69,24 @@ pub(crate) enum ComposeCommand {
 pub(crate) enum ComposeChange {
     /// Remove the project's networks and placement from this host
     #[command(after_help = crate::help::compose::UNDO)]
-    Undo,
-    /// Move a service's names to its container on this host
+    Undo {
+        /// Continue even if other hosts use a service whose data is on this host
+        #[arg(long)]
+        force: bool,
+    },
+    /// Make this host the holder of a service with data
     #[command(after_help = crate::help::compose::PROMOTE)]
-    Promote {
-        /// Service name in the Compose file
-        service: String,
-    },
-    /// Let a service's names lead to its containers on all hosts
+    Promote(HeldService),
+    /// Let a service with data run on several hosts
     #[command(after_help = crate::help::compose::ALLOW_COPIES)]
-    AllowCopies {
-        /// Service name in the Compose file
-        service: String,
-    },
+    AllowCopies(HeldService),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct HeldService {
+    /// Service name in the Compose file, or a value of the label netnode.service
+    pub(crate) service: String,
+    /// The name is that of a container outside Compose, or of its service
+    #[arg(long, conflicts_with = "project_name")]
+    pub(crate) container: bool,
 }

@@ -5,6 +5,7 @@ mod assignment;
 mod change;
 mod differences;
 mod docker;
+mod held;
 mod model;
 mod override_file;
 mod pins;
@@ -65,6 +66,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     let (project, unread_profiles) = sources.read(None)?;
     let mut facts = Facts {
         project,
+        host: client.status().await?.name,
         directory: options.files.directory(),
         command: options.files.command(),
         place_command: None,
@@ -281,7 +283,7 @@ fn print_hosts(
     let is_unplaced =
         facts.place_command.is_none() && !(plan.networks.is_empty() && plan.hosts.is_empty());
     if is_unplaced {
-        for advice in assignment::promotions(facts, None) {
+        for advice in held::promotions(facts, None) {
             writeln!(io.out)?;
             print(io, &format!("Service {advice}."))?;
         }

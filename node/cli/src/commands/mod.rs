@@ -78,7 +78,9 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Completions { shell } => generated::completions(io, shell),
         Command::Man { dir } => generated::man(io, &dir),
         Command::Join { json } => keys::join(client, io, json.json).await,
-        Command::Leave { yes, json } => node::leave(client, io, yes, json.json).await,
+        Command::Leave { yes, force, json } => {
+            node::leave(client, io, (yes, force), json.json).await
+        }
         Command::Diff { left, right, network, wide, json } => {
             diff::diff(client, io, &DiffQuery { left, right, network }, wide, json.json).await
         }

@@ -77,7 +77,7 @@ fn describe_change(change: &Change) -> String {
 pub(super) async fn leave(
     client: &Client,
     io: &mut Io<'_>,
-    yes: bool,
+    (yes, force): (bool, bool),
     json: bool,
 ) -> Result<(), Failure> {
     if !yes {
@@ -85,7 +85,7 @@ pub(super) async fn leave(
     }
     let stays = |member: &Member| !member.is_self && member.state != MemberState::Left;
     let others_stay = client.members().await?.iter().any(stays);
-    let left = client.leave().await?;
+    let left = if force { client.force_leave().await? } else { client.leave().await? };
     if json {
         return print_json(io, &left);
     }

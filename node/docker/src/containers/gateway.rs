@@ -8,7 +8,6 @@ use crate::{
     engine::{Container, ContainerSummary, GATEWAY_NETWORK},
     env::Env,
     error::{Result, ignore_not_found},
-    labels::names::service_spec,
 };
 
 /// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route.
@@ -62,7 +61,8 @@ async fn may_publish(
         let all = env.node.services().await?;
         return Ok(all.iter().any(|it| it.network == endpoint.network && !it.ports.is_empty()));
     };
-    let Some(spec) = service_spec(container.name(), &container.labels) else { return Ok(false) };
+    let spec = env.state.host_projects().service_spec(container.name(), &container.labels);
+    let Some(spec) = spec else { return Ok(false) };
     if !spec.publish.is_empty() {
         return Ok(true);
     }

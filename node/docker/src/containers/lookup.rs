@@ -16,7 +16,8 @@ use crate::{
     engine::{ContainerSummary, Engine, ListedPort},
     health::{Health, health},
     keys::endpoint_key,
-    labels::names::{SHORT_ID_LEN, compose_project, compose_service, is_one_off, service_spec},
+    labels::names::{SHORT_ID_LEN, compose_project, compose_service, is_one_off},
+    state::StoredState,
 };
 
 /// How long the engine may take to list its containers.
@@ -76,6 +77,7 @@ pub struct ContainerDetails {
 /// not from `docker compose run`. Returns `None` if the engine does not answer.
 pub async fn find_container(config: &Config, name: &str) -> Option<FoundContainer> {
     let all = list(config).await;
+    let host_projects = StoredState::read(&config.state).unwrap_or_default().host_projects;
     let scoped = name.strip_prefix("project:").and_then(|it| it.rsplit_once(':'));
     let (project, name) = scoped.map_or((None, name), |(project, name)| (Some(project), name));
     let named = all.iter().filter(|it| {
@@ -83,7 +85,9 @@ pub async fn find_container(config: &Config, name: &str) -> Option<FoundContaine
             return false;
         }
         if let Some(service) = name.strip_prefix("service:") {
-            return service_spec(it.name(), &it.labels).is_some_and(|it| it.service == service);
+            return host_projects
+                .service_spec(it.name(), &it.labels)
+                .is_some_and(|it| it.service == service);
         }
         it.name().eq_ignore_ascii_case(name)
             || it.network_settings.networks.values().any(|on| endpoint_key(&on.endpoint_id) == name)

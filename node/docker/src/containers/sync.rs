@@ -1,7 +1,7 @@
 //! Syncs a container's DNS names, health and services to its endpoints. Docker does not pass these to
 //! plugins, so they are read from the Engine API.
 
-use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
+use std::{collections::BTreeSet, time::SystemTime};
 
 use netnode_api::{
     endpoints::{ChangeBackend, ChangeEndpoint, Endpoint},
@@ -19,18 +19,15 @@ use crate::{
     keys::{HOST_NETNS, endpoint_key},
     labels::{
         names::{
-            DnsNames, Labels, SHORT_ID_LEN, ServiceSpec, dns_names, label_notes, service_spec,
-            shared_names,
+            DnsNames, Labels, SHORT_ID_LEN, ServiceSpec, dns_names, label_notes, shared_names,
+            to_valid_name,
         },
         policy::LabelPolicy,
         ports::duplicate_port_warning,
     },
     notes::{Note, record_attempt},
     services::{
-        backends::join_services,
-        copies::{self, CopyNames},
-        endpoint::ContainerEndpoint,
-        shared_names,
+        backends::join_services, endpoint::ContainerEndpoint, holders::CopyNames, shared_names,
     },
 };
 
@@ -65,7 +62,7 @@ impl Plugin {
         }
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
-        if let Some(spec) = service_spec(name, labels) {
+        if let Some(spec) = env.state.host_projects().service_spec(name, labels) {
             let joined = self.update_services(&container, &spec, &mut endpoints, (health, pending));
             synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));
@@ -138,18 +135,16 @@ impl Plugin {
         let now = SystemTime::now();
         let stops = [StopPeriod::from_signals(&pending.signals, &container), env.state.stop(id)];
         let stop = stops.into_iter().flatten().find(|stop| stop.is_in_progress(&container, now));
-        let Container { config, mounts, network_settings, .. } = &container;
-        let instance = copies::instance(env, &config.labels, mounts, network_settings);
-        let has_data = instance.is_some();
-        let copy = copies::names_of_copy(env, &container, instance).await?;
+        let (data, copy) = self.holders.examine(env, &container).await?;
         let mut info = container_info(env, &container, stop.is_some()).await?;
         if let Some(copy) = &copy {
-            Arc::make_mut(&mut info.description).hide_from_proxies();
+            info.is_copy = true;
             info.withheld_names.clone_from(&copy.withheld);
         }
         env.inventory.put(id, Some(info));
-        let mut endpoints = endpoints(env, &container, has_data, copy.as_ref()).await?;
-        shared_names::collect(env, &container, &mut endpoints, pending.needs_full_sync()).await?;
+        let mut endpoints = endpoints(env, &container, data.is_some(), copy.as_ref()).await?;
+        let is_full = pending.needs_full_sync();
+        shared_names::collect(env, (&container, data.as_ref()), &mut endpoints, is_full).await?;
         Ok((!endpoints.is_empty()).then_some((container, endpoints, stop)))
     }
 
@@ -174,7 +169,11 @@ impl Plugin {
         let mut wanted = dns_names((&container.name, &container.id), labels, aliases, host);
         notes.append(&mut wanted.notes);
         let mut change = ChangeEndpoint::default();
-        if let Some(CopyNames { kept, .. }) = copy {
+        if let Some(CopyNames { kept, withheld }) = copy {
+            // Outside Compose, the endpoint has the container's name.
+            if withheld.contains(&wanted.name.to_ascii_lowercase()) {
+                wanted.name = to_valid_name(&format!("{}.{host}", wanted.name));
+            }
             wanted.aliases.retain(|alias| {
                 container.id.get(..SHORT_ID_LEN) == Some(alias)
                     || kept.contains(&alias.to_ascii_lowercase())
@@ -202,8 +201,9 @@ pub(crate) async fn container_info(
     let needs_order = joined.len() > 1 && joined.values().any(|on| is_ours(&on.network_id));
     let networks = if needs_order { env.engine.networks().await? } else { Vec::new() };
     let is_internal = |id: &str| networks.iter().any(|it| *it.id == *id && it.spec.internal);
+    let of_host = (&*env.api, &env.state.host_projects());
     let mut info =
-        LocalContainer::from_container(container, &env.api, is_stopping, is_ours, is_internal);
+        LocalContainer::from_container(container, of_host, is_stopping, is_ours, is_internal);
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     record_attempt("read Docker's version", dns.as_ref().err());

@@ -41,6 +41,9 @@ pub struct Description {
     /// All of the container's labels. None can be left out, because a proxy may be configured to exclude containers by
     /// any label.
     pub(crate) labels: BTreeMap<String, String>,
+    /// If the container's Compose project belongs to its host, the project's name in the cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) host_project: Option<String>,
 }
 
 /// The networks, addresses and published ports through which a proxy on this host can reach a container.
@@ -90,7 +93,11 @@ pub struct Container {
 }
 
 impl Description {
-    pub(crate) fn new(container: &engine::Container, is_stopping: bool) -> Self {
+    pub(crate) fn new(
+        container: &engine::Container,
+        is_stopping: bool,
+        host_project: Option<String>,
+    ) -> Self {
         let engine::Container { config, state, network_settings, .. } = container;
         let exposed = config.exposed_ports.keys().filter(|_| state.running);
         let ports = exposed.chain(network_settings.ports.keys()).filter_map(|port| {
@@ -107,12 +114,13 @@ impl Description {
             is_stopping,
             ports: ports.collect::<BTreeSet<_>>().into_iter().take(MAX_PORTS).collect(),
             labels: config.labels.clone(),
+            host_project,
         }
     }
 
-    /// Proxies send no requests to an unhealthy container.
-    pub(crate) fn hide_from_proxies(&mut self) {
-        "unhealthy".clone_into(&mut self.health);
+    /// Whether a container on another host is known to belong to another project.
+    pub fn is_unrelated_to(&self, other: &Self) -> bool {
+        self.host_project != other.host_project
     }
 
     /// Whether the container has a label for a proxy or for Prometheus.

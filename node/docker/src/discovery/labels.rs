@@ -83,6 +83,11 @@ fn split_key(key: &str) -> Option<(String, String)> {
         .then(|| (format!("traefik.{protocol}.{kind}.{name}"), option.to_lowercase()))
 }
 
+/// Whether an object's label prefix names a service.
+pub(super) fn is_service(object: &str) -> bool {
+    object.split('.').nth(2) == Some("services")
+}
+
 /// The program name of the reverse proxy from which the container's labels request a route.
 pub(crate) fn wanted_proxy(container: &Description) -> Option<&'static str> {
     if is_enabled(container) == Some(true) || !Definitions::of(container).routes.is_empty() {

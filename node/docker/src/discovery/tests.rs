@@ -48,6 +48,28 @@ fn shown<const N: usize>(all: [Container; N]) -> String {
 }
 
 #[test]
+fn projects_that_belong_to_their_hosts_never_share_a_traefik_service() {
+    const PROJECT: &str = "com.docker.compose.project";
+    let site = |number, host: &str, label| {
+        let labels = [(PROJECT, "docker"), ("com.docker.compose.service", "web"), label];
+        let mut it = container(number, host, "docker-web-1", &labels);
+        Arc::make_mut(&mut it.description).host_project = Some(format!("docker-{host}"));
+        it
+    };
+    let named = ("traefik.http.services.web.loadbalancer.server.port", "80");
+    assert_eq!(shown([site(1, "b", named), site(2, "c", named)]), "1");
+    let projects = |all| {
+        let view = View::new(all);
+        assert_eq!(view.mixed_services().len(), 0);
+        Vec::from_iter(view.containers.values().map(|it| it.description.labels[PROJECT].clone()))
+    };
+    let wiki = site(1, "b", ("traefik.http.routers.wiki.rule", "Host(`wiki`)"));
+    let photos = site(2, "c", ("traefik.http.routers.photos.rule", "Host(`photos`)"));
+    assert_eq!(projects(vec![wiki.clone()]), ["docker"]);
+    assert_eq!(projects(vec![wiki, photos]), ["docker-b", "docker-c"]);
+}
+
+#[test]
 fn only_the_preferred_container_is_listed_if_traefik_labels_conflict_across_hosts() {
     let starting = |it| with(it, |it| it.health = "starting".into());
     let exposed = container(1, "b", "web", &[(RULE, "x"), ("traefik.enable", "true")]);

@@ -4,11 +4,14 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::Arc,
 };
+
+use netnode_lifecycle::docker::COMPOSE_PROJECT;
 
 use super::{
     Container, Description,
-    labels::{Definitions, Options, are_replicas, is_enabled, service_of},
+    labels::{Definitions, Options, are_replicas, is_enabled, is_service, service_of},
 };
 
 /// The containers that one client of the read-only Docker API sees.
@@ -23,7 +26,8 @@ pub struct View {
     pub(super) addresses: BTreeSet<IpAddr>,
 }
 
-/// Two containers on different hosts define one Traefik object differently. Traefik would discard that object.
+/// Two containers on different hosts define one Traefik object differently, which Traefik would then discard, or they
+/// belong to unrelated projects and define one service, which Traefik would merge.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Conflict {
     /// The label prefix of the object.
@@ -39,6 +43,7 @@ impl View {
     pub fn new(mut all: Vec<Container>) -> Self {
         let addresses = all.iter().flat_map(|it| it.placement.addresses());
         let addresses = addresses.map(|(_, address)| address).collect();
+        separate_host_projects(&mut all);
         drop_replaceable(&mut all);
         let spans_hosts = all.iter().any(|it| !it.is_local);
         let conflicts = if spans_hosts { drop_conflicting(&mut all) } else { Vec::new() };
@@ -72,6 +77,23 @@ impl View {
     }
 }
 
+/// Shows a project that belongs to its host under its name in the cluster, if another host has a service of the same project
+/// name. Traefik derives the default names of routers and services from that label.
+fn separate_host_projects(all: &mut [Container]) {
+    let mut hosts = BTreeMap::<_, BTreeSet<_>>::new();
+    for it in &*all {
+        hosts.entry(service_of(&it.description)).or_default().insert((it.is_local, &it.host));
+    }
+    let name = |it: &Container| {
+        let is_contested = hosts.get(&service_of(&it.description)).is_some_and(|it| it.len() > 1);
+        it.description.host_project.clone().filter(|_| is_contested)
+    };
+    let names: Vec<_> = all.iter().map(name).collect();
+    for (container, name) in all.iter_mut().zip(names).filter_map(|(it, name)| Some((it, name?))) {
+        Arc::make_mut(&mut container.description).labels.insert(COMPOSE_PROJECT.to_owned(), name);
+    }
+}
+
 /// Leaves out each container that is stopping or on a suspected host, unless no other replica is ready.
 fn drop_replaceable(all: &mut Vec<Container>) {
     if !all.iter().any(Container::is_doubtful) {
@@ -97,7 +119,9 @@ fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
         let of = &it.description;
         // Prefer containers that set `traefik.enable`, because Traefik may be configured to ignore the others.
         let is_exposed = is_enabled(of) == Some(true);
-        Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), it.is_local, of.created_at()))
+        // A newer replica has the current labels, but a host's own project must not take a site from an older project.
+        let age = (of.host_project.is_none().then(|| of.created_at()), Reverse(of.created_at()));
+        Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), it.is_local, age))
     });
     let mut defined = BTreeMap::<String, (Options, Container)>::new();
     let mut conflicts = Vec::new();
@@ -110,7 +134,9 @@ fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
             let (first, winner) = defined.get(object)?;
             let is_other_host =
                 (&winner.host, winner.is_local) != (&container.host, container.is_local);
-            (first != options && is_other_host).then(|| (object.clone(), winner.clone()))
+            let is_unrelated = winner.description.is_unrelated_to(&container.description);
+            let is_conflict = first != options || (is_unrelated && is_service(object));
+            (is_conflict && is_other_host).then(|| (object.clone(), winner.clone()))
         });
         if let Some((object, winner)) = lost {
             if container.description.is_ready() && !container.is_doubtful() {

@@ -184,6 +184,15 @@ impl Engine {
         self.containers_with(&json!({})).await
     }
 
+    /// The containers of a Compose project, whatever their state.
+    pub(crate) async fn containers_of(
+        &self,
+        project: &str,
+    ) -> Result<Vec<ContainerSummary>, EngineError> {
+        let label = format!("{}={project}", netnode_lifecycle::docker::COMPOSE_PROJECT);
+        self.containers_with(&json!({ "label": [label] })).await
+    }
+
     /// Lists the containers configured for a network. A container that has never run refers to the network by
     /// name only.
     pub(crate) async fn containers_on(
@@ -222,10 +231,12 @@ impl Engine {
         self.get(&format!("/volumes/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))).await
     }
 
-    /// Subscribes to container and network events.
+    /// Subscribes to container, network and volume events.
     pub(crate) async fn events(&self) -> Result<Events, EngineError> {
-        let path =
-            format!("/events?{}", filters_query(&json!({ "type": ["container", "network"] })));
+        let path = format!(
+            "/events?{}",
+            filters_query(&json!({ "type": ["container", "network", "volume"] }))
+        );
         let opened = timeout(REQUEST_TIMEOUT, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);

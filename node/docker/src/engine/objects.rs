@@ -123,6 +123,11 @@ impl ContainerSummary {
         self.state == "created"
     }
 
+    /// Whether the container's restart policy is starting it again.
+    pub(crate) fn is_restarting(&self) -> bool {
+        self.state == "restarting"
+    }
+
     pub(crate) fn has_exited(&self) -> bool {
         self.state == "exited"
     }
@@ -286,7 +291,7 @@ impl ContainerNetwork {
     }
 }
 
-/// A container or network event.
+/// A container, network or volume event.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Event {

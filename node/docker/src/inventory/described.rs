@@ -21,7 +21,8 @@ use crate::{
     engine::{Container, ContainerNetwork, DnsSettings, ListedPort},
     keys::endpoint_key,
     labels::{
-        names::{DISCOVER_LABEL, compose_project, compose_service, service_spec},
+        host_projects::HostProjects,
+        names::{DISCOVER_LABEL, ServiceSpec, compose_project, compose_service},
         policy::bypasses,
         ports,
         shared_names::compose_names,
@@ -46,6 +47,9 @@ pub struct LocalContainer {
     /// The name of the container's service in the cluster.
     pub(super) service: Option<String>,
     pub(super) project: Option<String>,
+    /// If the project belongs to this host, its name in the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) host_project: Option<String>,
     /// The names that resolve to the container itself when it asks for them.
     pub(super) own_names: BTreeSet<String>,
     /// The names that don't lead to the container on netnode's networks, because it is a copy of a service.
@@ -83,6 +87,9 @@ pub struct LocalContainer {
     /// All configured networks, and the addresses on them.
     #[serde(skip)]
     pub placement: Arc<Placement>,
+    /// Whether the container is a copy of a service, which no proxy may see.
+    #[serde(skip)]
+    pub is_copy: bool,
     /// Whether the container mounts the socket of the read-only Docker API.
     #[serde(skip)]
     pub is_reader: bool,
@@ -105,7 +112,7 @@ impl LocalContainer {
     /// Docker network ID.
     pub(crate) fn from_container(
         container: &Container,
-        socket: &Path,
+        (socket, projects): (&Path, &HostProjects),
         is_stopping: bool,
         is_ours: impl Fn(&str) -> bool,
         is_internal: impl Fn(&str) -> bool,
@@ -130,7 +137,7 @@ impl LocalContainer {
             let (target, alias) = link.trim_start_matches('/').split_once(':')?;
             Some((alias.rsplit('/').next()?.to_ascii_lowercase(), target.to_ascii_lowercase()))
         });
-        let service = service_spec(name, labels).map(|spec| spec.service);
+        let (spec, host_project) = (projects.service_spec(name, labels), projects.name_of(labels));
         let settings = &container.network_settings;
         let placement = Placement {
             mode: container.host_config.network_mode.clone(),
@@ -139,11 +146,12 @@ impl LocalContainer {
         };
         // Show a container as stopping only if it has a netnode endpoint. For other containers, the plugin doesn't
         // remember the stop signal until the container exits.
-        let has_endpoint = placement.networks.values().any(|on| on.endpoint_key.is_some());
+        let is_stopping =
+            is_stopping && placement.networks.values().any(|on| on.endpoint_key.is_some());
         let started_at = humantime::parse_rfc3339(&container.state.started_at).ok();
         Self {
             name: name.to_ascii_lowercase(),
-            own_names: own_names(container, service.is_some()),
+            own_names: own_names(container, spec.is_some()),
             withheld_names: BTreeSet::new(),
             links: links.collect(),
             networks: joined.into_iter().map(attachment).collect(),
@@ -155,11 +163,13 @@ impl LocalContainer {
             is_unstarted: container.state.status == "created",
             bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,
-            project_names: project_names(container),
+            project_names: spec.as_ref().map(|it| project_names(container, it)).unwrap_or_default(),
             prefers_project: false,
             project: compose_project(labels).cloned(),
-            service,
-            description: Arc::new(Description::new(container, is_stopping && has_endpoint)),
+            service: spec.map(|it| it.service),
+            description: Arc::new(Description::new(container, is_stopping, host_project.clone())),
+            host_project,
+            is_copy: false,
             placement: Arc::new(placement),
             is_reader: container.mounts.iter().any(|it| gives_access(it.source.as_ref(), socket)),
             has_socket: container.mounts.iter().any(|it| it.source.ends_with("/docker.sock")),
@@ -216,11 +226,11 @@ fn own_names(container: &Container, has_service: bool) -> BTreeSet<String> {
     names
 }
 
-fn project_names(container: &Container) -> BTreeMap<String, BTreeSet<String>> {
+fn project_names(container: &Container, spec: &ServiceSpec) -> BTreeMap<String, BTreeSet<String>> {
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
     let networks = container.network_settings.networks.iter();
     for (network, on) in networks.filter(|(name, _)| *name != DEFAULT_BRIDGE) {
-        for name in compose_names(container, on) {
+        for name in compose_names((container, spec), on) {
             all.entry(name).or_default().insert(network.to_ascii_lowercase());
         }
     }

@@ -71,7 +71,8 @@ impl<'a> Resolver<'a> {
     /// The names of the project's containers on this host, and of its services if it is placed.
     pub fn project_names(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let Index { by_project, placed, .. } = self.index;
-        self.project().into_iter().flat_map(move |it| by_project.names(it).chain(placed.names(it)))
+        let project = self.container.project.as_deref();
+        project.into_iter().flat_map(move |it| by_project.names(it).chain(placed.names(it)))
     }
 
     /// Whether the inventory includes every container that is visible to this container.
@@ -89,9 +90,9 @@ impl<'a> Resolver<'a> {
         self.container.dns.as_ref()
     }
 
-    /// The container's Compose project.
+    /// The name of the container's Compose project in the cluster.
     pub fn project(&self) -> Option<&'a str> {
-        self.container.project.as_deref()
+        self.container.host_project.as_deref().or(self.container.project.as_deref())
     }
 
     /// The position of an endpoint's network in the lookup order. An unknown endpoint comes last.
@@ -149,14 +150,25 @@ impl<'a> Resolver<'a> {
     /// Whether Docker's resolver would answer a lower-case name with a copy of a service on one of netnode's networks.
     /// Such a query must not be forwarded, even if no host has the name at present.
     pub fn is_withheld(&self, name: &str) -> bool {
-        let own = self.container.networks.iter().filter(|it| it.endpoint_key.is_some());
-        let mut copies = self.index.copies.iter().filter_map(|id| self.index.containers.get(id));
-        copies.any(|copy| {
-            let is_shared =
-                |on: &&Attachment| copy.networks.iter().any(|it| it.network_id == on.network_id);
-            own.clone().filter(is_shared).any(|on| {
-                copy.withheld_names.contains(strip_domain(name, &on.network_name).unwrap_or(name))
-            })
+        self.copies().any(|(copy, on)| {
+            copy.withheld_names.contains(strip_domain(name, &on.network_name).unwrap_or(name))
+        })
+    }
+
+    /// Whether Docker's resolver would answer any name with another container that is a copy.
+    pub fn sees_copy(&self) -> bool {
+        self.copies().any(|(copy, _)| copy.name != self.container.name)
+    }
+
+    /// The local copies, each once for every netnode network that it shares with this container.
+    fn copies(&self) -> impl Iterator<Item = (&'a LocalContainer, &'a Attachment)> + use<'a> {
+        let Self { index, container, .. } = *self;
+        let copies = index.copies.iter().filter_map(|id| index.containers.get(id));
+        copies.flat_map(|copy| {
+            let own = container.networks.iter().filter(|it| it.endpoint_key.is_some());
+            let shared =
+                own.filter(|on| copy.networks.iter().any(|it| it.network_id == on.network_id));
+            shared.map(|on| (&**copy, on))
         })
     }
 

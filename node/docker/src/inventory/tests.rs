@@ -33,7 +33,7 @@ fn put(inventory: &Inventory, container: Value) {
     let container: crate::engine::Container = serde_json::from_value(container).unwrap();
     let described = LocalContainer::from_container(
         &container,
-        "/api/docker.sock".as_ref(),
+        ("/api/docker.sock".as_ref(), &crate::labels::host_projects::HostProjects::default()),
         false,
         |id| OURS.contains(&id),
         |id| id == "b_internal",

@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::endpoints::{MAX_ALIASES, check_alias};
+pub(crate) use netnode_api::compose::SERVICE_LABEL;
+use netnode_api::{
+    compose::{VOLUMES_LABEL, VOLUMES_LABEL_VALUES, allows_several_hosts},
+    endpoints::{MAX_ALIASES, check_alias},
+};
 use netnode_lifecycle::docker::{COMPOSE_PROJECT, hash, is_valid_name};
 
 use crate::notes::Note;
@@ -12,26 +16,24 @@ pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// presence also shows that Compose created a container, unlike the project and service labels, which can be inherited
 /// from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
-/// The label that selects a container's service in the cluster.
-pub(crate) const SERVICE_LABEL: &str = "netnode.service";
 /// The label that lists the ports that every host publishes for a container's service.
 pub(crate) const PUBLISH_LABEL: &str = "netnode.publish";
 /// The label that makes clients use the containers on their own host.
 pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
-/// The label with which a user confirms that writable volumes on several hosts are intended, and its valid values.
-const VOLUMES_LABEL: &str = "netnode.volumes";
-const VOLUMES_LABEL_VALUES: [&str; 2] = ["per-host", "shared"];
+/// The label with which a user declares that other hosts or projects run replicas of a Compose service.
+pub(crate) const REPLICATED_LABEL: &str = "netnode.replicated";
 /// The labels with a container's ingress and egress rules.
 pub(crate) const ALLOW_LABEL: &str = "netnode.allow";
 pub(crate) const EGRESS_LABEL: &str = "netnode.egress";
 /// The label that lists the networks on which a container discovers the containers of other hosts.
 pub(crate) const DISCOVER_LABEL: &str = "netnode.discover";
-pub(crate) const KNOWN_LABELS: [&str; 7] = [
+pub(crate) const KNOWN_LABELS: [&str; 8] = [
     ALLOW_LABEL,
     DISCOVER_LABEL,
     EGRESS_LABEL,
     PREFER_LOCAL_LABEL,
     PUBLISH_LABEL,
+    REPLICATED_LABEL,
     SERVICE_LABEL,
     VOLUMES_LABEL,
 ];
@@ -131,6 +133,10 @@ pub(crate) struct ServiceSpec {
     /// A DNS alias for the service that is valid only within its network. Service names are unique in the cluster, so
     /// the alias lets each Compose project have its own `web`.
     pub(crate) alias: Option<String>,
+    /// If the container's project belongs to this host, the project's name in the cluster.
+    pub(crate) host_project: Option<String>,
+    /// The service's name without the host's name, if it has that ending.
+    pub(crate) short_name: Option<String>,
     /// The unparsed value of the [`PUBLISH_LABEL`] label.
     pub(crate) publish: String,
     /// The value of the label [`PREFER_LOCAL_LABEL`], if it has a valid one.
@@ -148,7 +154,8 @@ impl ServiceSpec {
 }
 
 /// Determines a container's service from its label or its Compose service. A container that has neither but
-/// publishes ports gets a service named after the container.
+/// publishes ports gets a service named after the container. For the name in the cluster, call
+/// [`HostProjects::service_spec`](super::host_projects::HostProjects::service_spec).
 pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
     if is_one_off(labels) {
         return None;
@@ -166,6 +173,8 @@ pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
         service,
         wanted,
         alias,
+        host_project: None,
+        short_name: None,
         publish,
         prefer_local,
         is_from_compose: of_compose.is_some(),
@@ -201,10 +210,10 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     });
     let invalid = netnode_labels(labels).filter_map(|(label, value)| {
         let expected = match label.as_str() {
-            PREFER_LOCAL_LABEL if parse_bool(value).is_none() => "true or false".to_owned(),
-            VOLUMES_LABEL if !allows_multi_host_volumes(labels) => {
-                VOLUMES_LABEL_VALUES.join(" or ")
+            PREFER_LOCAL_LABEL | REPLICATED_LABEL if parse_bool(value).is_none() => {
+                "true or false".to_owned()
             }
+            VOLUMES_LABEL if !allows_several_hosts(labels) => VOLUMES_LABEL_VALUES.join(" or "),
             _ => return None,
         };
         Some(Note::warning(format!(
@@ -225,9 +234,8 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
     unknown.chain(invalid).chain(of_service).collect()
 }
 
-/// Whether a container's labels say that writable volumes on several hosts are intended.
-pub(crate) fn allows_multi_host_volumes(labels: &Labels) -> bool {
-    labels.get(VOLUMES_LABEL).is_some_and(|value| VOLUMES_LABEL_VALUES.contains(&value.as_str()))
+pub(crate) fn is_replicated(labels: &Labels) -> bool {
+    labels.get(REPLICATED_LABEL).and_then(|it| parse_bool(it)) == Some(true)
 }
 
 fn parse_bool(text: &str) -> Option<bool> {

@@ -9,34 +9,32 @@ use netnode_api::{
 use netnode_lifecycle::docker::hash;
 
 use super::names::{
-    Labels, MAX_LABEL_VALUE, SHORT_ID_LEN, compose_project, compose_service, qualified_service,
-    service_spec,
+    Labels, MAX_LABEL_VALUE, SHORT_ID_LEN, ServiceSpec, compose_project, compose_service,
+    qualified_service,
 };
-use super::volumes::holds_data;
 use crate::engine::{Container, ContainerNetwork};
 
-/// The labels that a container's service needs on one network. Most services need none. `data_host` is the ID of this
-/// host if the container has data that outlasts it here.
+/// The labels that a container's service needs on one network. Most services need none. If the container has data that
+/// outlasts it, `data` has the ID of this host and the paths of the data there.
 pub(crate) fn claim_labels(
-    container: &Container,
+    (container, spec): (&Container, &ServiceSpec),
     on: &ContainerNetwork,
-    data_host: Option<&str>,
+    data: Option<(&str, &BTreeSet<String>)>,
 ) -> Labels {
     let (labels, mut claims) = (&container.config.labels, Labels::new());
-    let Some(spec) = service_spec(&container.name, labels) else { return claims };
-    if let Some(host) = data_host {
-        let paths = container.mounts.iter().filter(|it| holds_data(it)).map(|it| &*it.source);
-        let id = hash(&format!("{host} {:?}", paths.collect::<BTreeSet<_>>()));
+    if let Some((host, paths)) = data {
+        let id = hash(&format!("{host} {paths:?}"));
         claims.insert(DATA_LABEL.to_owned(), "yes".to_owned());
         claims.insert(DATA_ID_LABEL.to_owned(), format!("{id:016x}"));
     }
     let is_renamed = qualified_service(labels).as_ref() != Some(&spec.service);
-    let project = compose_project(labels).filter(|it| it.len() <= MAX_LABEL_VALUE);
-    if let Some(project) = project.filter(|_| data_host.is_some() || is_renamed) {
+    let project = spec.host_project.as_ref().or(compose_project(labels));
+    let project = project.filter(|it| it.len() <= MAX_LABEL_VALUE);
+    if let Some(project) = project.filter(|_| data.is_some() || is_renamed) {
         claims.insert(SERVICE_PROJECT_LABEL.to_owned(), project.clone());
     }
     let mut listed: Vec<String> = Vec::new();
-    for name in compose_names(container, on) {
+    for name in compose_names((container, spec), on) {
         let is_known =
             spec.alias.iter().chain([&spec.service]).any(|it| it.eq_ignore_ascii_case(&name));
         if !is_known && listed.join(",").len() + name.len() < MAX_LABEL_VALUE {
@@ -58,12 +56,14 @@ pub(crate) fn replace_claim_labels(labels: &mut Labels, claims: &Labels) {
 }
 
 /// The lower-case names that a Compose file gives a service's container on one network. Another project can have the
-/// same names, unlike the container's ID and the container name that Compose generates.
-pub(crate) fn compose_names(container: &Container, on: &ContainerNetwork) -> BTreeSet<String> {
-    let (labels, own) = (&container.config.labels, container.name.trim_start_matches('/'));
-    let (Some(project), Some(service), Some(_)) =
-        (compose_project(labels), compose_service(labels), service_spec(own, labels))
-    else {
+/// same names, unlike the container's ID. It can have the container name that Compose generates only if this project
+/// belongs to its host.
+pub(crate) fn compose_names(
+    (container, spec): (&Container, &ServiceSpec),
+    on: &ContainerNetwork,
+) -> BTreeSet<String> {
+    let labels = &container.config.labels;
+    let Some((project, service)) = compose_project(labels).zip(compose_service(labels)) else {
         return BTreeSet::new();
     };
     let prefixes = ['-', '_'].map(|at| format!("{project}{at}{service}{at}").to_ascii_lowercase());
@@ -71,7 +71,8 @@ pub(crate) fn compose_names(container: &Container, on: &ContainerNetwork) -> BTr
         prefixes.iter().filter_map(|it| name.strip_prefix(it)).any(|it| it.parse::<u32>().is_ok())
     };
     let all = names_on(container, on).chain([service.to_ascii_lowercase()]);
-    all.filter(|name| !is_generated(name) && check_alias(name).is_ok()).collect()
+    let can_be_shared = |name: &str| spec.host_project.is_some() || !is_generated(name);
+    all.filter(|name| can_be_shared(name) && check_alias(name).is_ok()).collect()
 }
 
 /// A container's lower-case names on one network, except for its ID.
@@ -88,6 +89,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::labels::names::service_spec;
+
+    fn claims(container: &Container, on: &ContainerNetwork, data: Option<(&str, &str)>) -> Labels {
+        let Some(spec) = service_spec(&container.name, &container.config.labels) else {
+            return Labels::new();
+        };
+        let paths = data.iter().map(|it| it.1.to_owned()).collect();
+        claim_labels((container, &spec), on, data.map(|it| (it.0, &paths)))
+    }
 
     #[test]
     fn a_service_gets_labels_only_for_data_a_custom_name_or_additional_container_names() {
@@ -117,10 +127,10 @@ mod tests {
             }))
             .unwrap();
             let on = json!({ "Aliases": aliases, "DNSNames": [name, "db", "0123456789ab"] });
-            let mut labels = claim_labels(
+            let mut labels = claims(
                 &container,
                 &serde_json::from_value(on).unwrap(),
-                has_data.then_some("a"),
+                has_data.then_some(("a", "/srv/db")),
             );
             assert_eq!(labels.remove(DATA_ID_LABEL).is_some(), labels.contains_key(DATA_LABEL));
             let shown: Vec<_> = labels.iter().map(|(key, it)| format!("{key}={it}")).collect();
@@ -133,14 +143,13 @@ mod tests {
         let id = |project: &str, host, source: &str| {
             let container: Container = serde_json::from_value(json!({
                 "Name": "/vault",
-                "Mounts": [{ "Type": "bind", "Source": source, "Destination": "/data", "RW": true }],
                 "Config": { "Labels": {
                     "com.docker.compose.project": project, "com.docker.compose.service": "app",
                     "com.docker.compose.oneoff": "False",
                 }},
             }))
             .unwrap();
-            claim_labels(&container, &ContainerNetwork::default(), Some(host))[DATA_ID_LABEL]
+            claims(&container, &ContainerNetwork::default(), Some((host, source)))[DATA_ID_LABEL]
                 .clone()
         };
         let first = id("v2", "a", "/srv/vault");

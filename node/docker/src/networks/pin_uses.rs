@@ -6,7 +6,7 @@ use std::slice;
 use netnode_api::compose::{HostRow, Pin, PinUse};
 
 use super::pins::{Requester, kind_of};
-use crate::{engine::ContainerSummary, env::Env, error::Result};
+use crate::{engine::ContainerSummary, env::Env, error::Result, labels::names::compose_project};
 
 /// Updates this host's rows. `containers` includes the stopped ones.
 pub(crate) async fn record(env: &Env, containers: &[ContainerSummary]) -> Result<()> {
@@ -26,7 +26,7 @@ pub(crate) async fn record(env: &Env, containers: &[ContainerSummary]) -> Result
 /// Records the pins of a container before it starts, because this host may be cut off before the next review. That review
 /// repeats a write that fails.
 pub(crate) async fn record_starting(env: &Env, container: &ContainerSummary) -> Result<()> {
-    if env.state.project_networks(&container.network_settings).is_empty() {
+    if compose_project(&container.labels).is_none() {
         return Ok(());
     }
     let (projects, own) = (env.node.projects().await?, &env.local_node().await?.id);

@@ -6,7 +6,7 @@ use crate::{
     error::Result,
     labels::names::{Labels, ServiceSpec},
     notes::Note,
-    services::copies::CopyNames,
+    services::holders::CopyNames,
 };
 
 /// A container's endpoint on one network.

@@ -2,8 +2,9 @@
 
 pub(crate) mod backends;
 pub(crate) mod catalog;
-pub(crate) mod copies;
+pub(crate) mod data;
 pub(crate) mod endpoint;
+pub(crate) mod holders;
 pub(crate) mod publish;
 pub(crate) mod shared_names;
 pub(crate) mod starting;

@@ -18,13 +18,13 @@ use crate::{
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     labels::{
-        names::{Labels, ServiceSpec, allows_multi_host_volumes, service_spec},
+        names::{Labels, ServiceSpec},
         shared_names::{claim_labels, replace_claim_labels},
     },
     notes::Note,
     services::{
         catalog::{find, is_docker_managed, is_idle},
-        copies::has_lasting_data,
+        data::Data,
         endpoint::ContainerEndpoint,
         usage::listed_as,
     },
@@ -33,22 +33,21 @@ use crate::{
 /// Sets the claims of a container's endpoints if one of them has yet to join its service, or if the sync `is_full`.
 pub(crate) async fn collect(
     env: &Env,
-    container: &Container,
+    (container, data): (&Container, Option<&Data>),
     endpoints: &mut [ContainerEndpoint],
     is_full: bool,
 ) -> Result<()> {
-    let labels = &container.config.labels;
-    let Some(spec) = service_spec(&container.name, labels) else { return Ok(()) };
+    let spec = env.state.host_projects().service_spec(&container.name, &container.config.labels);
+    let Some(spec) = spec else { return Ok(()) };
     if !endpoints.iter().any(|it| is_full || it.current_service(&spec).is_none()) {
         return Ok(());
     }
-    let has_data =
-        !allows_multi_host_volumes(labels) && has_lasting_data(env, &container.mounts).await?;
-    let data_host = has_data.then_some(&*env.local_node().await?.id);
+    let host = &*env.local_node().await?.id;
+    let data = data.filter(|it| it.is_lasting()).map(|it| (host, &it.sources));
     for on in container.network_settings.networks.values() {
         let key = endpoint_key(&on.endpoint_id);
         if let Some(attached) = endpoints.iter_mut().find(|it| it.key == key) {
-            attached.claims = claim_labels(container, on, data_host);
+            attached.claims = claim_labels((container, &spec), on, data);
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ use crate::{
     env::Env,
     error::{Result, ignore_not_found},
     health::{Health, health},
-    labels::names::{compose_project, compose_service, service_spec},
+    labels::names::{compose_project, compose_service},
     services::{endpoint::ContainerEndpoint, starting::STARTING_TASK_PREFIX, usage_table},
 };
 
@@ -105,7 +105,7 @@ impl Unhealthy {
             return Ok(Some(HealthDetail::Paused));
         }
         let labels = &container.config.labels;
-        let spec = service_spec(&container.name, labels);
+        let spec = env.state.host_projects().service_spec(&container.name, labels);
         let Some(spec) = spec.filter(|it| it.is_from_compose) else { return Ok(None) };
         let networks = endpoints.iter().map(|it| it.endpoint.network.clone()).collect();
         let in_compose = compose_project(labels).cloned().zip(compose_service(labels).cloned());

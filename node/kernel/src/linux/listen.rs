@@ -58,7 +58,7 @@ pub fn connect_to_resolver(netns: &Namespace, to: SocketAddr, stream: bool) -> i
     }
 }
 
-/// Blocks all ports at the address of Docker's resolver except `only_port`, or unblocks them if it is `None`.
+/// Blocks Docker's resolver, or unblocks it if `guard` is `None`.
 /// `redirect` is a duplicate of [`DnsSockets::redirect`], which avoids the delay of closing a new socket.
 ///
 /// # Errors
@@ -66,13 +66,13 @@ pub fn connect_to_resolver(netns: &Namespace, to: SocketAddr, stream: bool) -> i
 pub fn guard_engine(
     netns: &Namespace,
     redirect: Option<OwnedFd>,
-    only_port: Option<u16>,
+    guard: Option<filter::EngineGuard>,
 ) -> io::Result<()> {
     let mut socket = match redirect {
         Some(redirect) => redirect.into(),
         None => inside(&netns.file, Socket::netfilter)??,
     };
-    filter::guard_engine(&mut socket, only_port)
+    filter::guard_engine(&mut socket, guard)
 }
 
 /// Redirects a sandbox's queries for Podman's `resolvers` to our server. `server` holds the address for which it

@@ -13,6 +13,8 @@ use crate::ids::HostId;
 
 /// The number of removed containers outside Compose whose records a host keeps. Jobs can have a new name in each run.
 pub(super) const MAX_REMOVED_CONTAINERS: usize = 64;
+/// How long rivals that all have neither a container nor data keep their rows, in case updaters recreate them at once.
+pub const RECREATION_TIMEOUT_US: i64 = 60_000_000;
 
 /// How far a container has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,18 +138,25 @@ fn of_idle(
     let is_kept = match projects.holder_over(&own) {
         // An updater must be able to recreate a copy from before the upgrade.
         Some(holder) => own.record.predates_rule() && !holder.record.is_promoted() && !is_released,
-        None => own.record.is_lasting || is_recreated || is_contested(projects, &own),
+        None => own.record.is_lasting || is_recreated || is_contested(projects, &own, now_us),
     };
     is_kept.then_some(own.record)
 }
 
 /// Whether a holder without data needs its row, because a choice or another host's data would otherwise take effect. A copy
 /// counts only if the holder already knew it, and a copy that appears later is a move.
-fn is_contested(projects: &Projects, own: &OnHost<Instance>) -> bool {
+fn is_contested(projects: &Projects, own: &OnHost<Instance>, now_us: i64) -> bool {
     let row = &own.record;
     let is_chosen = row.is_promoted() || row.origin == InstanceOrigin::Upgrade;
+    let is_recent = |it: &Instance| now_us.saturating_sub(it.removed_us) < RECREATION_TIMEOUT_US;
+    // A rival from before the upgrade is no copy, but it would exclude this host's next container.
+    let is_waiting = |rival: &Instance| {
+        (is_chosen
+            || (rival.origin == InstanceOrigin::Upgrade && row.origin != InstanceOrigin::Starting))
+            && (rival.is_present() || is_recent(rival) || is_recent(row))
+    };
     (row.choice.allows_copies && projects.choice(row).allows_copies)
-        || (is_chosen && projects.ranking(row).iter().any(|it| it.is_rival_of(own)))
+        || projects.ranking(row).iter().any(|it| it.is_rival_of(own) && is_waiting(&it.record))
         || (row.has_copy && has_copy(projects, own))
 }
 

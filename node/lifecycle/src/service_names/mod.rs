@@ -23,7 +23,7 @@ use netnode_api::compose::{Instance, Participation};
 
 pub use self::{
     commands::{Command, Refusal, Target, command, needed_elsewhere},
-    containers::{Activity, DataContainer, Host, record},
+    containers::{Activity, DataContainer, Host, RECREATION_TIMEOUT_US, record},
     starts::{admit, placed_elsewhere},
 };
 use crate::ids::HostId;

@@ -119,6 +119,27 @@ fn a_copy_from_before_the_upgrade_can_be_recreated_until_a_host_is_promoted() {
 }
 
 #[test]
+fn a_holder_can_be_recreated_beside_a_container_from_before_the_upgrade() {
+    let mut all =
+        projects(&[("a", db(1, false)), ("b", Instance { origin: Upgrade, ..db(2, false) })]);
+    assert!(review(&mut all, &host(&[])).is_some());
+    assert!(!is_refused(&all, &db(0, false)));
+}
+
+#[test]
+fn removed_containers_from_before_the_upgrade_keep_each_others_rows_only_for_an_update() {
+    let removed =
+        |rank| Instance { origin: Upgrade, is_removed: true, removed_us: NOW, ..db(rank, false) };
+    for other_rank in [1, 3] {
+        let all = projects(&[("a", removed(2)), ("b", removed(other_rank))]);
+        let is_erased = |after_us| {
+            matches!(record(&all, &host(&[]), NOW + after_us)[..], [Write::EraseInstance(..)])
+        };
+        assert!(!is_erased(RECREATION_TIMEOUT_US - 1) && is_erased(RECREATION_TIMEOUT_US));
+    }
+}
+
+#[test]
 fn a_container_that_never_ran_holds_nothing() {
     let mut all = projects(&[]);
     let starting = admit(&all, &db(0, true), NOW).unwrap().unwrap();

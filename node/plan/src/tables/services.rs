@@ -197,7 +197,20 @@ impl Services {
         let by_id = || text.parse().ok().filter(|id| self.get(*id).is_some());
         by_name
             .or_else(by_id)
+            .or_else(|| self.find_without_host(text))
             .map_or_else(|| find_id("service", self.iter().map(|(id, _)| id), text), Ok)
+    }
+
+    /// Finds the service `PROJECT_SERVICE-HOST` by its alias `PROJECT_SERVICE`, unless several hosts have such a service.
+    fn find_without_host(&self, text: &str) -> Option<ServiceId> {
+        let mut all = self.iter().filter(|(_, Listed { record, .. })| {
+            let name = record.name.as_str();
+            name.strip_prefix(text).is_some_and(|host| host.starts_with('-'))
+                && crate::host::dns::full_name(record) == name
+                && text.contains('_')
+                && netnode_values::names::aliases(&record.labels).any(|it| it == text)
+        });
+        all.next().filter(|_| all.next().is_none()).map(|(id, _)| id)
     }
 }
 

@@ -1,53 +1,109 @@
-//! Reports the services of `netdbctl compose` that keep data on several hosts.
+//! Reports the services that keep data on several hosts, and the values of `netnode.service` that several projects use.
 
 use netdb::{NetDb, Stopped};
 use netnode_api::{
-    compose::{Instance, OnHost, shell_word},
+    compose::{Instance, InstanceKind, OnHost, SERVICE_LABEL, VOLUMES_LABEL, shell_word},
     doctor::{Cause, Finding},
 };
 
-use super::fault;
-use crate::cluster::projects;
+use super::{docker::usages, fault, limit};
+use crate::cluster::{members::host_name_in, projects};
 
 const MAX_FINDINGS: usize = 20;
 
+type Row = OnHost<Instance>;
+
 pub(super) async fn copies(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
     let all = projects::read(db).await?;
-    let own = all.copies().filter(|(copy, first)| copy.is_self || first.is_self);
-    let findings = own.filter(|(copy, _)| !copy.record.is_removed).take(MAX_FINDINGS);
-    Ok(findings.map(|(copy, first)| fault(Cause::Container, describe(copy, first))).collect())
+    let is_own = |(later, first): &(&Row, &Row)| {
+        (later.is_self || first.is_self) && !later.record.is_removed
+    };
+    let hidden = all.copies().filter(is_own).map(|(copy, first)| match copy.record.kind {
+        InstanceKind::Data => describe(copy, first),
+        InstanceKind::Label => {
+            describe_label(copy, first, "The name leads only to the first of them")
+        }
+    });
+    let undecided = all.undecided().filter(is_own).map(|(later, first)| match later.record.kind {
+        InstanceKind::Data => describe_split(first, &later.host),
+        InstanceKind::Label => describe_label(later, first, "They share its requests"),
+    });
+    let mut found: Vec<_> = hidden.chain(undecided).collect();
+    let (usages, members) = (usages(db, None).await?, db.members().await?);
+    for own in all.instances.iter().filter(|it| it.is_self && !it.record.is_removed) {
+        let nodes = usages.unrecorded_hosts(&all, &own.record);
+        let nodes = nodes.iter().filter(|_| !all.choice(&own.record).allows_copies);
+        for host in nodes.filter_map(|it| Some(host_name_in(&members, it.parse().ok()?))) {
+            found.push(format!("{}. Upgrade netnode on {host} first", describe_split(own, &host)));
+        }
+    }
+    let mut found = found.into_iter().map(|what| fault(Cause::Container, what)).collect();
+    limit(&mut found, MAX_FINDINGS, |more| {
+        fault(
+            Cause::Container,
+            format!("{more} more services run on several hosts with separate data"),
+        )
+    });
+    Ok(found)
+}
+
+/// Describes a service whose names lead to separate data, because it ran on both hosts before the upgrade.
+fn describe_split(first: &Row, other: &str) -> String {
+    let of = &first.record;
+    format!(
+        "{} has a separate writable volume on each of the hosts {}, {other}, so clients see different data depending on \
+         which host responds. Run `{}` on the host that has the data that you want. If each host should have its own \
+         data, run `{}`, or add the label `{VOLUMES_LABEL}: per-host`. If the containers only read the mount, add `:ro`",
+        of.shown_service(),
+        first.host,
+        of.command("promote"),
+        of.command("allow-copies"),
+    )
+}
+
+fn describe_label(later: &Row, first: &Row, effect: &str) -> String {
+    let [one, other] =
+        [first, later].map(|it| format!("project {} on {}", it.record.project, it.shown_host()));
+    format!(
+        "{one} and {other} both have the label {SERVICE_LABEL}={}. {effect}. Give one of them another value, or run `{}` \
+         on {} to move the name there. If they are replicas of one service, run `{}`",
+        later.record.service,
+        later.record.command("promote"),
+        later.host,
+        later.record.command("allow-copies"),
+    )
 }
 
 /// netnode can't know which host has the right data, so each remedy has its condition, and the removal comes last.
-fn describe(copy: &OnHost<Instance>, first: &OnHost<Instance>) -> String {
-    let (project, service) = (shell_word(&copy.record.project), shell_word(&copy.record.service));
-    let (host, first_host) = (&copy.host, &first.host);
-    let reason = if first.record.was_promoted_over(&copy.record) {
-        "was promoted"
-    } else {
-        "ran the service first"
-    };
-    let state = if first.record.is_removed {
-        "although its container there has been removed"
-    } else {
-        "even while no container runs there"
+fn describe(copy: &Row, first: &Row) -> String {
+    let (of, host) = (&copy.record, &copy.host);
+    let reason = if first.record.is_promoted() { "was promoted" } else { "ran the service first" };
+    let (holder, state) = match (first.is_lost, first.record.is_removed) {
+        (true, _) => ("The former host", "although it was removed or replaced"),
+        (_, true) => ("Host", "although its container there has been removed"),
+        _ => ("Host", "even while no container runs there"),
     };
     let mut remedies = [
+        format!("If {host} has the data that you want, run `{}` there.", of.command("promote")),
         format!(
-            "If {host} has the data that you want, run `netdbctl compose -p {project} promote {service}` there."
-        ),
-        format!(
-            "If the containers are members of one cluster, or their volumes are only caches, run \
-             `netdbctl compose -p {project} allow-copies {service}`."
+            "If the containers are members of one cluster, or their volumes are only caches, run `{}`.",
+            of.command("allow-copies")
         ),
     ];
-    if copy.record.has_other_names_than(&first.record) {
+    if of.has_other_names_than(&first.record) {
         remedies.reverse();
     }
+    let remove = match &*of.project {
+        "" => "docker rm -f CONTAINER".to_owned(),
+        project => {
+            format!("docker compose -p {} rm -sf {}", shell_word(project), shell_word(&of.service))
+        }
+    };
     format!(
-        "service {service} of project {project} has a second copy with its own data on host {host}. Host {first_host} \
-         {reason}, so the service's name leads only to {first_host}, {state}. {} If you started the copy by mistake, \
-         run `docker compose -p {project} rm -sf {service}` on {host}, which keeps its volumes",
+        "{} has a second copy with its own data on host {host}. {holder} {} {reason}, so the service's name leads only \
+         there, {state}. {} If you started the copy by mistake, run `{remove}` on {host}, which keeps its volumes",
+        of.shown_service(),
+        first.host,
         remedies.join(" ")
     )
 }

@@ -12,8 +12,9 @@ use netnode_api::{
 };
 use netnode_plan::host::dns::{Contender, lookup_order};
 
-use super::{docker::usages, fault, limit, warning};
+use super::{fault, limit, warning};
 use crate::{
+    cluster::projects,
     diagnose::{Context, Fault, list, shared_names},
     dns::shared_names::{Conflict, NamedSandboxes, SharedName},
 };
@@ -26,10 +27,14 @@ pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> 
         (switches(context.dns.switches(&sandboxes)), context.dns.conflicts(&sandboxes));
     if !conflicts.is_empty() {
         // A service that has not run since the upgrade has no label for its data.
-        let usages = usages(&context.db, None).await?;
+        let projects = projects::read(&context.db).await?;
         all.extend(conflicts.iter().filter_map(|it| {
             let network = it.network.to_string();
-            conflict(it, |it| it.has_data || usages.has_data(&it.full_name, &network))
+            let on_network =
+                projects.instances.iter().filter(|it| it.record.networks.contains(&network));
+            conflict(it, |of| {
+                of.has_data || on_network.clone().any(|it| it.record.serves(&of.full_name))
+            })
         }));
     }
     all.sort_by_key(|it| !it.is_fault);

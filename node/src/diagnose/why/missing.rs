@@ -49,8 +49,14 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
     let fail = |detail| Reason::NoReadyBackend.fail("backends", detail);
     let mut hosts = cluster.usages.nodes(name, &service.network.to_string());
     let projects = projects::read(&cluster.context.db).await.unwrap_or_default();
-    for (copy, _) in projects.copies().filter(|(it, _)| copies::is_instance_of(name, it)) {
-        hosts.retain(|it| *it != copy.host_id);
+    // Where another host holds the service, a container is a copy or has been refused. A lost host has no containers.
+    for holder in projects.instances.iter().filter(|it| it.record.serves(name)) {
+        if projects.is_only_holder(holder)
+            && holder.record.networks.contains(&service.network.to_string())
+        {
+            hosts.retain(|it| *it == holder.host_id);
+        }
+        hosts.retain(|it| !holder.is_lost || *it != holder.host_id);
     }
     let holder = copies::explain_holder(&projects, "backends", name);
     let hosts: Vec<NodeId> =

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::compose::{MountContent, shell_word};
+use netnode_api::compose::shell_word;
 
 use super::{
-    docker::Storage,
-    model::{Project, unescape},
+    held,
+    model::Project,
     override_file::Owner,
-    placement::writable_mounts,
     plan::{Facts, Plan},
     sources::{Content, Target},
 };
@@ -39,7 +38,9 @@ pub(super) fn choose(
     if !services.is_empty() {
         return Ok(Some(services.iter().cloned().collect()));
     }
-    let current = current.ok_or_else(|| {
+    // Without a placement, all services start here.
+    let everything = project.services.keys().cloned().collect();
+    let current = current.or((!drop.is_empty()).then_some(&everything)).ok_or_else(|| {
         Failure::Usage(format!("name the services that run on this host. The project has: {all}"))
     })?;
     Ok(Some(current.iter().filter(|it| is_known(it) && !drop.contains(it)).cloned().collect()))
@@ -183,97 +184,18 @@ pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut
             ));
         }
     }
-    plan.warnings.extend(promotions(facts, Some(local)).iter().map(|it| format!("service {it}")));
+    plan.warnings
+        .extend(held::promotions(facts, Some(local)).iter().map(|it| format!("service {it}")));
     for name in local {
-        let Some(service) = facts.project.services.get(name) else {
+        if !facts.project.services.contains_key(name) {
             plan.warnings.push(format!(
                 "the file no longer has service {name}, which is placed on this host. If it was renamed, name this \
                  host's services again with `netdbctl {} place SERVICE...`",
                 facts.command
             ));
-            continue;
-        };
-        let others = facts.projects.hosts_of(&facts.project.name, name).filter(|it| !it.is_self);
-        let others = words(others.map(|it| &it.host));
-        let mut mounts = writable_mounts(&facts.project, service);
-        if !others.is_empty() && mounts.any(|it| it.1 == MountContent::Data) {
-            plan.warnings.push(format!(
-                "service {name} is also placed on {others}, and each host has its own data. If you are moving the \
-                 service, run `netdbctl compose place --drop {}` there",
-                shell_word(name)
-            ));
         }
     }
-}
-
-/// Tells how to move the names of the services that would run here, but whose data is on another host. `local` is `None`
-/// if the project isn't placed on this host.
-pub(super) fn promotions(facts: &Facts, local: Option<&BTreeSet<String>>) -> Vec<String> {
-    let holders = facts.projects.remote_holders(&facts.project.name).filter(|it| {
-        let service = &it.record.service;
-        // The row of a volume outlasts its removal from the file, but a container without data is never a copy.
-        let may_have_data = |found| {
-            !it.record.is_lasting || writable_mounts(&facts.project, found).next().is_some()
-        };
-        facts.project.services.get(service).is_some_and(may_have_data)
-            && local.is_none_or(|it| it.contains(service))
-    });
-    let advice = holders.map(|it| {
-        let (service, host) = (shell_word(&it.record.service), &it.host);
-        format!(
-            "{service} has its data on host {host}, and its names lead only there. If you have moved the data to this \
-             host or deleted it there, start the service, and run `netdbctl {} promote {service}`",
-            facts.command
-        )
-    });
-    advice.collect()
-}
-
-/// Refuses to take a service from the host that has its data, unless the user passes `--drop`. That includes a service
-/// that an update has added or renamed, because the previous override file let it start here.
-pub(super) fn check_data(
-    facts: &Facts,
-    local: &BTreeSet<String>,
-    dropped: &[String],
-    storage: &Storage,
-) -> Vec<String> {
-    let previous = facts.projects.own_placement(&facts.project.name);
-    let leaves = |name: &&String| {
-        let could_run = previous.is_none_or(|it| !it.removed.contains(*name));
-        could_run && !local.contains(*name) && !dropped.contains(name)
-    };
-    let refusal = |name: &String| {
-        Some(format!(
-            "service {name} has data on this host ({}), which doesn't move to another host. Name it with this host's \
-             other services in `netdbctl compose place`. To take it off this host anyway, pass `--drop {}` to that \
-             command; `docker compose up --remove-orphans` then removes its container",
-            data_of(facts, name, storage)?,
-            shell_word(name)
-        ))
-    };
-    facts.project.services.keys().filter(leaves).filter_map(refusal).collect()
-}
-
-/// Describes a service's data on this host. A directory alone proves nothing, because users copy it with the project.
-/// Writable configuration counts, because programs also store their state in it, as Traefik does in `acme.json`.
-fn data_of(facts: &Facts, name: &str, storage: &Storage) -> Option<String> {
-    let Project { name: project, services, volumes, .. } = &facts.project;
-    let mut own = facts.projects.instances.iter().filter(|it| it.is_self).map(|it| &it.record);
-    let is_recorded = own.any(|it| it.project == *project && it.service == name);
-    let has_run = is_recorded || storage.services.contains(name);
-    let writable = writable_mounts(&facts.project, services.get(name)?)
-        .filter(|it| matches!(it.1, MountContent::Data | MountContent::Configuration));
-    let mut found = writable.filter_map(|(mount, _)| {
-        match mount.source.to_str().and_then(|it| volumes.get(it)) {
-            Some(volume) => {
-                storage.volumes.contains(&volume.name).then(|| format!("volume {}", volume.name))
-            }
-            None => has_run.then(|| unescape(&mount.source.to_string_lossy())),
-        }
-    });
-    found.next().or_else(|| {
-        storage.with_anonymous_volume.contains(name).then(|| "an anonymous volume".into())
-    })
+    plan.warnings.extend(held::placed_twice(facts, local));
 }
 
 /// The hosts of each service, with `local` as this host's services. It is empty if no host has placed the project.

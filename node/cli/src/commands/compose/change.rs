@@ -4,27 +4,29 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::Projects,
+    compose::{Projects, SERVICE_LABEL, host_project},
     error::Code,
     networks::{DOCKER_LABEL, Network},
     policies::Policy,
 };
 use netnode_lifecycle::{
     mirroring::Undo,
-    service_names::{self, Command, Refusal, Write},
+    service_names::{self, Command, Target, Write},
 };
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, docker, pins, place::Removal, sources::Sources};
+use super::{
+    POLL_INTERVAL, assignment, docker, model::Project, pins, place::Removal, sources::Sources,
+};
 use crate::{
-    args::compose::{Compose, ComposeChange},
+    args::compose::{Compose, ComposeChange, HeldService},
     commands::CLUSTER_SCOPE,
     failure::Failure,
 };
 
-/// How long `promote` waits for the record of a container that has just started.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `undo` waits for the first sync after netnode has started. A host without reachable peers needs some seconds.
+/// How long `undo` waits for the Docker plugin to notice `docker compose down --volumes`.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a command waits for the first sync after netnode has started. A host without reachable peers needs some seconds.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 const START_AGAIN: &str =
     "To start its containers again, add `--force-recreate` to `docker compose up`";
@@ -36,57 +38,95 @@ pub(super) async fn run(
     change: &ComposeChange,
     projects: &Projects,
 ) -> Result<String, Failure> {
-    let project = match &options.files.project_name {
-        Some(name) => name.clone(),
-        None => Sources::find(&options.files)?.read(None)?.0.name,
-    };
-    let (command, service, hosts) = match change {
-        ComposeChange::Promote { service } => (Command::Promote, service, "this host only"),
-        ComposeChange::AllowCopies { service } => {
-            (Command::AllowCopies, service, "all hosts that run it")
-        }
-        ComposeChange::Undo => {
+    let (command, held, hosts) = match change {
+        ComposeChange::Promote(held) => (Command::Promote, held, "this host only"),
+        ComposeChange::AllowCopies(held) => (Command::AllowCopies, held, "all hosts that run it"),
+        ComposeChange::Undo { force } => {
             // With `-p`, the command also works outside the project's directory.
+            let project = read_project(options)?.name;
             let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
             let placement = Removal::new(&project, projects, candidates.unwrap_or_default());
-            return undo(client, options, (&project, &placement)).await;
+            return undo(client, (options, *force), (&project, &placement)).await;
         }
     };
-    let writes = decide(client, command, (&project, service)).await?;
-    for write in writes.into_iter().filter(|_| !options.dry_run) {
+    for write in decide(client, options, (command, held)).await?.iter().filter(|_| !options.dry_run)
+    {
         match write {
-            Write::Participation(host, row) => client.replace(&host, &row).await?,
-            Write::Instance(host, row) => client.store(&host, &row).await?,
-            Write::EraseInstance(host, row) => client.erase(&host, &row).await?,
+            Write::Participation(host, row) => client.replace(host, row).await?,
+            Write::Instance(host, row) => client.store(host, row).await?,
+            Write::EraseInstance(host, row) => client.erase(host, row).await?,
         }
     }
+    let service = &held.service;
     Ok(format!("The names of service {service} lead to {hosts}. Open connections are not moved."))
 }
 
-/// Returns the writes of a command. The Docker plugin records a container shortly after `docker compose up` has returned.
+/// Reads the project's file, unless `-p` names the project.
+fn read_project(options: &Compose) -> Result<Project, Failure> {
+    match &options.files.project_name {
+        Some(name) => Ok(Project { name: name.clone(), ..Project::default() }),
+        None => Ok(Sources::find(&options.files)?.read(None)?.0),
+    }
+}
+
+/// Returns the writes of `promote` or `allow-copies`.
 async fn decide(
     client: &Client,
-    command: Command,
-    of: (&str, &str),
+    options: &Compose,
+    (command, HeldService { service, container }): (Command, &HeldService),
 ) -> Result<Vec<Write>, Failure> {
-    let deadline = Instant::now() + RECORD_TIMEOUT;
+    let project = if *container { Project::default() } else { read_project(options)? };
+    wait_for_sync(client).await?;
+    let (status, projects) = (client.status().await?, client.projects().await?);
+    let target = Target {
+        project: &project.name,
+        service,
+        label: project
+            .services
+            .get(service)
+            .and_then(|it| it.labels.get(SERVICE_LABEL))
+            .map(|it| &**it),
+        host_project: &host_project(&project.name, &status.name),
+    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
+    service_names::command(&projects, &status.node.as_str().into(), (command, target), now_us)
+        .map_err(|refusal| Failure::NotFound(refusal.to_string()))
+}
+
+/// Refuses to take a service away from the other hosts of its project.
+async fn check_held(client: &Client, options: &Compose, project: &str) -> Result<(), Failure> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
-        match service_names::command(&client.projects().await?, command, of, now_us) {
-            Err(Refusal::NoContainer(_)) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            decided => return decided.map_err(|refusal| Failure::NotFound(refusal.to_string())),
+        let projects = client.projects().await?;
+        let mut needed = service_names::needed_elsewhere(&projects, |_| false);
+        needed.retain(|it| it.project == project);
+        let Some(first) = needed.first() else { return Ok(()) };
+        if Instant::now() >= deadline {
+            return Err(Failure::Failed(format!(
+                "this host has the data of {}, and other hosts use project {project}, so nothing was changed. To move \
+                 a service, copy its data, and run `{}` on its new host. To remove the project everywhere, or to \
+                 recreate its networks, run `netdbctl {} undo --force`; no other host can then start these services \
+                 without `promote`",
+                assignment::words(needed.iter().map(|it| &it.service)),
+                first.command("promote"),
+                options.files.command()
+            )));
         }
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn undo(
     client: &Client,
-    options: &Compose,
+    (options, is_forced): (&Compose, bool),
     (project, placement): (&str, &Removal<'_>),
 ) -> Result<String, Failure> {
     // Ask before reading the rows. Otherwise the first sync could end in between.
     let is_synced = wait_for_sync(client).await?;
+    if !is_forced && client.projects().await?.own(project).is_some() {
+        check_held(client, options, project).await?;
+    }
     let projects = &client.projects().await?;
     let (own, in_docker) = (projects.own(project), docker::networks()?);
     let all = client.networks().await?;

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     io::Write,
     path::Path,
     process::{Command, Stdio},
@@ -10,6 +11,7 @@ use std::{
 use netnode_api::compose::{PROJECT_LABEL, is_anonymous_volume, shell_word};
 use netnode_lifecycle::docker::COMPOSE_PROJECT;
 
+use super::model::Project;
 use crate::{args::compose::Files, failure::Failure};
 
 /// Docker's networks by name, each with whether it is a network of `netdbctl compose`.
@@ -21,10 +23,14 @@ pub(super) type Drivers = BTreeMap<String, String>;
 /// The volumes and containers on this host that may hold a project's data.
 #[derive(Debug, Default)]
 pub(super) struct Storage {
-    /// The names of all volumes.
+    /// The names of the project's volumes that exist.
     pub(super) volumes: BTreeSet<String>,
+    /// Those among them that are known to be empty. Docker creates a volume even for a container that it can't start.
+    pub(super) empty_volumes: BTreeSet<String>,
     /// The services that have a container, running or not.
     pub(super) services: BTreeSet<String>,
+    /// Those among them with a container that has run.
+    pub(super) started: BTreeSet<String>,
     pub(super) with_anonymous_volume: BTreeSet<String>,
 }
 
@@ -67,17 +73,29 @@ pub(super) fn drivers() -> Result<Drivers, Failure> {
     Ok(rows.map(|(name, driver)| (name.to_owned(), driver.to_owned())).collect())
 }
 
-pub(super) fn storage(project: &str) -> Result<Storage, Failure> {
-    let volumes = run(&["volume", "ls", "--quiet"])?.lines().map(str::to_owned).collect();
-    let mut storage = Storage { volumes, ..Storage::default() };
-    let filter = format!("label={COMPOSE_PROJECT}={project}");
-    let format = "{{.Label \"com.docker.compose.service\"}}\t{{.Mounts}}";
+pub(super) fn storage(project: &Project) -> Result<Storage, Failure> {
+    let mut storage = Storage::default();
+    let volumes = run(&["volume", "ls", "--format", "{{.Name}}\t{{.Mountpoint}}"])?;
+    for (name, path) in volumes.lines().filter_map(|line| line.split_once('\t')) {
+        if let Some(volume) = project.volumes.values().find(|it| it.name == name) {
+            // A volume with options is mounted only while a container uses it.
+            let is_empty = volume.driver_opts.is_empty()
+                && fs::read_dir(path).is_ok_and(|mut files| files.next().is_none());
+            storage.volumes.insert(name.to_owned());
+            storage.empty_volumes.extend(is_empty.then(|| name.to_owned()));
+        }
+    }
+    let filter = format!("label={COMPOSE_PROJECT}={}", project.name);
+    let format = "{{.Label \"com.docker.compose.service\"}}\t{{.State}}\t{{.Mounts}}";
     let listed = run(&["ps", "--all", "--no-trunc", "--filter", &filter, "--format", format])?;
-    for (service, mounts) in listed.lines().filter_map(|line| line.split_once('\t')) {
+    for (service, rest) in listed.lines().filter_map(|line| line.split_once('\t')) {
         storage.services.insert(service.to_owned());
-        storage
-            .with_anonymous_volume
-            .extend(mounts.split(',').any(is_anonymous_volume).then(|| service.to_owned()));
+        if let Some((_, mounts)) = rest.split_once('\t').filter(|(state, _)| *state != "created") {
+            storage.started.insert(service.to_owned());
+            storage
+                .with_anonymous_volume
+                .extend(mounts.split(',').any(is_anonymous_volume).then(|| service.to_owned()));
+        }
     }
     Ok(storage)
 }

@@ -46,6 +46,7 @@ pub(super) struct Service {
     image: String,
     pub(super) container_name: String,
     pub(super) hostname: String,
+    pub(super) labels: BTreeMap<String, String>,
     pub(super) depends_on: BTreeMap<String, Dependency>,
     pub(super) profiles: Vec<String>,
     pub(super) use_api_socket: bool,
@@ -90,7 +91,6 @@ pub(super) struct Mount {
     pub(super) kind: String,
     /// A volume's key, or an absolute path. It is empty for an anonymous volume.
     pub(super) source: PathBuf,
-    pub(super) target: PathBuf,
     pub(super) read_only: bool,
 }
 

@@ -19,7 +19,7 @@ use netnode_api::{
 };
 
 use super::{
-    assignment, docker,
+    assignment, docker, held,
     override_file::{self, Addresses, Owner},
     pins,
     plan::{Facts, OverrideFile, Plan},
@@ -53,6 +53,17 @@ pub(super) async fn prepare(
     let target = sources.target(&project.name);
     assignment::check_file(facts, &target, &owner, plan);
     plan.hosts = assignment::hosts(facts, services.as_ref(), &owner);
+    if services.is_none() && held::remote_holders(facts, None).next().is_none() {
+        return Ok(None);
+    }
+    let (storage, dropped) = (docker::storage(project)?, request.map_or(&[][..], |it| &it.drop));
+    let only_drops = request.is_some_and(|it| it.services.is_empty() && !dropped.is_empty());
+    let conflicts = held::check_first_host(facts, services.as_ref(), &storage);
+    if !conflicts.is_empty() && !only_drops {
+        // The steps of another obstacle could stop the project before the user has chosen.
+        plan.obstacles = conflicts;
+        return Ok(None);
+    }
     let Some(services) = services else { return Ok(None) };
     assignment::check_version(&docker::run(&["compose", "version", "--short"])?)
         .map_err(Failure::Failed)?;
@@ -61,9 +72,7 @@ pub(super) async fn prepare(
     if request.is_none() {
         plan.obstacles.extend(other_file(facts, &target));
     }
-    let (storage, dropped) =
-        (docker::storage(&project.name)?, request.map_or(&[][..], |it| &it.drop));
-    plan.obstacles.extend(assignment::check_data(facts, &services, dropped, &storage));
+    plan.obstacles.extend(held::check_data(facts, &services, dropped, &storage));
     let orphans = storage.services.difference(&services);
     let orphans = assignment::words(orphans.filter(|it| project.services.contains_key(*it)));
     plan.warnings.extend((!orphans.is_empty()).then(|| {

@@ -5,7 +5,7 @@ use std::{
     path::Path,
 };
 
-use netnode_api::compose::{MountContent, is_configuration_file};
+use netnode_api::compose::MountContent;
 use serde::Serialize;
 
 use super::model::{Mount, Project, Service};
@@ -146,11 +146,7 @@ fn ties(
     let keys = references(service).into_iter().filter(|it| is_other(it.1));
     let mut reasons: BTreeSet<_> = keys.map(|it| it.0.to_owned()).collect();
     for own in local_mounts(project, service) {
-        // People often omit `:ro` for a configuration file. If only one service omits it, that service writes the file.
-        let is_file = own.source.is_absolute() && is_configuration_file(&own.source);
-        let is_written = |it: &Mount| {
-            if is_file { it.read_only != own.read_only } else { !(it.read_only && own.read_only) }
-        };
+        let is_written = |it: &Mount| !(it.read_only && own.read_only);
         let shares = |it: &Mount| it.source.starts_with(&own.source) && is_written(it);
         if local_mounts(project, other).any(shares) {
             reasons.insert(format!("volume {}", own.source.display()));
@@ -168,12 +164,12 @@ fn local_mounts<'a>(project: &'a Project, service: &'a Service) -> impl Iterator
     service.volumes.iter().filter(|it| content(project, it) != MountContent::Common)
 }
 
-/// The mounts that a service can write to, each with its content.
-pub(super) fn writable_mounts<'a>(
+/// The mounts of a service's data, without its anonymous volumes.
+pub(super) fn data_mounts<'a>(
     project: &'a Project,
     service: &'a Service,
-) -> impl Iterator<Item = (&'a Mount, MountContent)> {
-    service.volumes.iter().filter(|it| !it.read_only).map(|it| (it, content(project, it)))
+) -> impl Iterator<Item = &'a Mount> {
+    service.volumes.iter().filter(|it| !it.read_only && content(project, it) == MountContent::Data)
 }
 
 fn content(project: &Project, mount: &Mount) -> MountContent {
@@ -182,8 +178,11 @@ fn content(project: &Project, mount: &Mount) -> MountContent {
         return MountContent::Common;
     }
     match mount.source.to_str().and_then(|key| project.volumes.get(key)) {
-        Some(volume) => MountContent::of_volume(volume.driver_opts.get("type").map(String::as_str)),
-        None => MountContent::of_bind(&mount.source, &mount.target),
+        Some(volume) => MountContent::of_volume(
+            &volume.driver,
+            volume.driver_opts.get("type").map(String::as_str),
+        ),
+        None => MountContent::of_bind(&mount.source),
     }
 }
 

@@ -206,9 +206,8 @@ fn services_are_grouped_only_by_what_they_really_share() {
 }
 
 #[test]
-fn container_names_tie_services_but_images_and_configuration_files_do_not() {
-    let shared =
-        json!([{ "type": "image", "source": "models/large" }, { "source": "/srv/shop/ca.pem" }]);
+fn container_names_tie_services_but_images_and_read_only_files_do_not() {
+    let shared = json!([{ "type": "image", "source": "models/large" }, { "source": "/srv/shop/ca.pem", "read_only": true }]);
     let socket = json!({ "volumes": [{ "source": "/srv/shop/php.sock" }] });
     let services = json!({
         "gluetun": { "container_name": "vpn" },

@@ -91,7 +91,8 @@ pub fn project_of(service: &ServiceRecord) -> Option<&str> {
     service.labels.get(DOCKER_LABEL).and(compose_project(full_name(service), &service.labels))
 }
 
-fn full_name(service: &ServiceRecord) -> &str {
+/// The name that leads to a service of the Docker plugin on each of its containers' networks.
+pub(crate) fn full_name(service: &ServiceRecord) -> &str {
     let stored = service.labels.get(DOCKER_LABEL).and(service.labels.get(FULL_NAME_LABEL));
     stored.map_or(service.name.as_str(), String::as_str)
 }

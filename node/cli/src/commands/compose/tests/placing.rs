@@ -10,6 +10,7 @@ use crate::{
     commands::compose::{
         assignment,
         docker::Storage,
+        held,
         override_file::{Addresses, Generated, Owner, render},
         place::{Removal, other_file},
         plan::{Facts, Plan},
@@ -31,6 +32,7 @@ fn owner(project: &str, host: &str) -> Owner {
 fn shop(placed: &[(&str, &str)]) -> Facts {
     let project = json!({
         "name": "shop", "volumes": { "data": { "name": "shop_data" } },
+        "networks": { "default": { "name": "shop_default" } },
         "services": {
             "db": { "volumes": [{ "source": "data" }], "environment": { "PASSWORD": "hunter2" } },
             "backup": { "volumes": [{ "source": "data", "read_only": true }] },
@@ -60,6 +62,22 @@ fn shop(placed: &[(&str, &str)]) -> Facts {
             ..OnHost::default()
         });
     }
+    facts
+}
+
+/// Adds the record that a host holds `db`.
+fn held_on(mut facts: Facts, host: &str, rank: i64) -> Facts {
+    let record = Instance {
+        project: "shop".into(),
+        service: "db".into(),
+        networks: names("n"),
+        network_names: names("shop_default"),
+        is_lasting: true,
+        rank,
+        ..Instance::default()
+    };
+    let (host, is_self) = (host.into(), host == "b");
+    facts.projects.instances.push(OnHost { host, is_self, record, ..OnHost::default() });
     facts
 }
 
@@ -133,18 +151,25 @@ fn named_services_replace_the_placement_and_drop_alone_shortens_it() {
     assert!(choose(placed, "bd", "").unwrap_err().contains("no service bd"));
     assert!(choose(placed, "db", "db").unwrap_err().contains("both"));
     assert!(choose(&placed[..1], "", "").unwrap_err().contains("name the services"));
+    assert_eq!(choose(&placed[..1], "", "db backup"), Ok(Some(names("cache files web"))));
     assert_eq!(assignment::choose(&shop(&placed[..1]), None).unwrap(), None);
 }
 
 #[test]
 fn a_divided_group_is_refused_and_data_on_two_hosts_is_a_warning() {
-    let check = |local| {
-        let facts = shop(&[("a", "backup db web")]);
+    let check_with = |holder, local| {
+        let facts = held_on(shop(&[("a", "backup db web")]), holder, 1);
         let mut plan = facts.plan();
         assignment::check_services(&facts, &names(local), &mut plan);
         messages(plan)
     };
+    let check = |local| check_with("b", local);
     assert_eq!(check("web"), (String::new(), String::new()));
+    let warning = check_with("a", "backup db").1;
+    assert!(
+        warning.contains("db has its data on host a") && !warning.contains("--drop"),
+        "{warning}"
+    );
     assert!(check("backup").0.starts_with("backup must share a host with db (volume data)"));
     assert!(check("backup db").1.contains("db is also placed on a"));
     assert!(check("web removed").1.contains("no longer has service removed"));
@@ -153,15 +178,21 @@ fn a_divided_group_is_refused_and_data_on_two_hosts_is_a_warning() {
 #[test]
 fn a_service_with_data_on_this_host_leaves_only_with_drop() {
     let refused = |facts: &Facts, storage: &Storage, drop| -> Vec<String> {
-        let all = assignment::check_data(facts, &names("web"), &names::<Vec<_>>(drop), storage);
+        let all = held::check_data(facts, &names("web"), &names::<Vec<_>>(drop), storage);
         all.iter().map(|it| it.split(' ').nth(1).unwrap().to_owned()).collect()
     };
     let (mut facts, empty) = (shop(&[]), Storage::default());
     assert_eq!(refused(&facts, &empty, ""), [""; 0]);
     let after_down = Storage { volumes: names("shop_data"), ..Storage::default() };
     assert_eq!(refused(&facts, &after_down, ""), ["db"]);
+    let refused_start = Storage {
+        empty_volumes: names("shop_data"),
+        volumes: names("shop_data"),
+        ..Storage::default()
+    };
+    assert_eq!(refused(&facts, &refused_start, ""), [""; 0]);
     let running = Storage {
-        services: names("backup cache db files"),
+        started: names("backup cache db files"),
         with_anonymous_volume: names("cache"),
         ..after_down
     };
@@ -178,25 +209,57 @@ fn a_service_with_data_on_this_host_leaves_only_with_drop() {
 }
 
 #[test]
+fn advice_names_the_holder_and_never_the_live_database_for_drop() {
+    let storage = Storage { volumes: names("shop_data"), ..Storage::default() };
+    let advice = |holder| {
+        held::check_data(&held_on(shop(&[]), holder, 1), &names("web"), &[], &storage).concat()
+    };
+    assert!(advice("a").contains("host a holds the service") && advice("a").contains("--drop db"));
+    assert!(advice("b").contains("this host holds") && !advice("b").contains("--drop"));
+}
+
+#[test]
+fn a_service_that_has_run_here_is_refused_while_another_host_holds_it_without_a_promotion() {
+    let used = Storage { volumes: names("shop_data"), ..Storage::default() };
+    let empty = Storage {
+        volumes: names("shop_data"),
+        empty_volumes: names("shop_data"),
+        ..Storage::default()
+    };
+    for (rank, local, storage, is_refused) in [
+        (1, None, &used, true),
+        (1, Some("db web"), &used, true),
+        (1, Some("web"), &used, false),
+        (1, None, &empty, false),
+        (-1, None, &used, false),
+    ] {
+        let facts = held_on(shop(&[]), "a", rank);
+        let found = held::check_first_host(&facts, local.map(names).as_ref(), storage);
+        assert_eq!(found.len(), usize::from(is_refused), "{rank} {local:?}");
+        assert!(
+            found.iter().all(|it| ["host a", "promote db", "--drop db"]
+                .iter()
+                .all(|word| it.contains(word)))
+        );
+    }
+}
+
+#[test]
 fn a_writable_configuration_file_needs_drop_but_a_socket_and_a_network_volume_do_not() {
     let mount = |source, is_ro| json!({ "volumes": [{ "source": source, "target": source, "read_only": is_ro }] });
     let project = json!({
         "name": "shop", "volumes": { "nas": { "name": "nas", "driver_opts": { "type": "smb3" } } },
         "services": {
             "traefik": mount("/srv/acme.json", false), "nginx": mount("/srv/nginx.conf", true),
-            "php": mount("/run/php", false), "media": mount("nas", false),
+            "php": mount("/run/docker.sock", false), "media": mount("nas", false),
         },
     });
     let facts = Facts { project: from_value(project).unwrap(), ..shop(&[("a", "traefik")]) };
-    let services = names("traefik nginx php media");
-    let storage = Storage { services, volumes: names("nas"), ..Storage::default() };
-    let refusals = assignment::check_data(&facts, &BTreeSet::new(), &[], &storage);
+    let started = names("traefik nginx php media");
+    let storage = Storage { started, volumes: names("nas"), ..Storage::default() };
+    let refusals = held::check_data(&facts, &BTreeSet::new(), &[], &storage);
     let [refusal] = &refusals[..] else { panic!("{refusals:?}") };
     assert!(refusal.contains("traefik has data on this host (/srv/acme.json)"), "{refusal}");
-    // The Docker plugin doesn't treat a second Traefik as a copy, so there is nothing to warn about.
-    let mut plan = facts.plan();
-    assignment::check_services(&facts, &names("traefik"), &mut plan);
-    assert_eq!(messages(plan), (String::new(), String::new()));
 }
 
 #[test]
