@@ -78,6 +78,8 @@ pub(crate) struct State {
     storage: Storage,
     contents: Contents,
     authority: Option<Authority>,
+    /// Whether the node starts on standby.
+    is_held: bool,
 }
 
 impl State {
@@ -86,7 +88,8 @@ impl State {
         let batch: Batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
         let pairs = batch.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
         let contents = Contents { cluster, pairs };
-        Self { lock: None, identity, storage: Storage::discarding(), contents, authority: None }
+        let storage = Storage::discarding();
+        Self { lock: None, identity, storage, contents, authority: None, is_held: false }
     }
 
     /// The state of a simulated node, and the file that receives its changes.
@@ -125,6 +128,21 @@ impl NetDb {
         Self::start(config, state, None, Vec::new()).await
     }
 
+    /// Like [`NetDb::open`], for a state directory that may be a copy. The node serves its local replica, but sends and
+    /// accepts nothing until [`NetDb::end_hold`] is called.
+    #[doc(hidden)]
+    pub async fn open_held(config: Config) -> Result<Self, OpenError> {
+        config.validate()?;
+        let state = State { is_held: true, ..load_state(&config.state_dir).await? };
+        Self::start(config, state, None, Vec::new()).await
+    }
+
+    /// Lets a node from [`NetDb::open_held`] take part in the cluster.
+    #[doc(hidden)]
+    pub async fn end_hold(&self) -> Result<(), crate::Stopped> {
+        self.call(|driver| driver.node.end_hold(driver.now())).await
+    }
+
     /// Starts the node from `state`. The routes to `peers` and to the stored peers determine its address.
     pub(crate) async fn start(
         config: Config,
@@ -156,7 +174,7 @@ impl NetDb {
     ) -> Result<(Self, JoinHandle<()>), OpenError> {
         let name = config.node_name()?;
         let state_dir = config.state_dir.clone();
-        let State { lock, identity, storage, contents, authority } = state;
+        let State { lock, identity, storage, contents, authority, is_held } = state;
         let Platform { transport, mut inbox, clock, mut entropy, delays } = platform;
         let members = stored_peers(&contents.pairs);
         let (addr, address_monitor) =
@@ -170,7 +188,8 @@ impl NetDb {
             entropy,
             disk: contents.pairs,
         };
-        let started = start_core(setup, storage, authority.clone(), &state_dir, clock).await;
+        let started =
+            start_core(setup, storage, authority.clone(), is_held, &state_dir, clock).await;
         if started.is_err() {
             // Shut the transport down explicitly. If it were only dropped, its sockets would close in the background,
             // and an immediate retry could find the port still in use.
@@ -280,7 +299,7 @@ fn read_state(path: &std::path::Path) -> Result<State, OpenError> {
     let (storage, contents) = Storage::open(&store)?;
     // A damaged authority key doesn't prevent startup. The error is reported when the key is used.
     let authority = crate::authority::load(&dir, contents.cluster).ok().flatten();
-    Ok(State { lock: Some(lock), identity, storage, contents, authority })
+    Ok(State { lock: Some(lock), identity, storage, contents, authority, is_held: false })
 }
 
 /// Returns the address to advertise first, and the monitor that updates it unless it is configured.
@@ -306,6 +325,7 @@ async fn start_core(
     setup: Setup,
     storage: Storage,
     authority: Option<Authority>,
+    is_held: bool,
     state_dir: &std::path::Path,
     clock: Clock,
 ) -> Result<(Box<Node>, Disk), OpenError> {
@@ -314,6 +334,9 @@ async fn start_core(
         StartError::NotAMember => OpenError::NotAMember(state_dir.display().to_string()),
         error @ StartError::Damaged { .. } => OpenError::Start { path, error },
     })?;
+    if is_held {
+        node.hold();
+    }
     node.hold_authority(clock.now(), authority);
     let mut disk = Disk::new(storage);
     commit_generation(&mut node, &mut disk, clock).await?;

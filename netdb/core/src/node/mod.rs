@@ -124,7 +124,7 @@ pub struct Node {
 impl Node {
     /// Handles a datagram, which is decrypted in place.
     pub fn handle_packet(&mut self, now: Now, from: SocketAddr, packet: &mut [u8]) {
-        if matches!(self.env.phase, Phase::Starting { .. }) {
+        if matches!(self.env.phase, Phase::Starting { .. }) || self.is_held() {
             return;
         }
         self.env.gossip.handle_packet(now, from, packet);

@@ -12,6 +12,10 @@ use crate::{joiners, reply::Reply, storage::StorageError};
 
 impl Driver {
     pub(super) fn handle_incoming(&mut self, incoming: Incoming) {
+        if self.node.is_held() {
+            // Dropping a request fails its handshake.
+            return;
+        }
         let now = self.now();
         match incoming {
             Incoming::Packet { from, mut bytes } => {

@@ -117,6 +117,30 @@ fn a_clone_of_a_running_node_isolates_itself_without_affecting_peers() {
 }
 
 #[test]
+fn a_held_clone_is_unnoticed_until_its_hold_ends() {
+    let mut net = Net::new(3);
+    net.attach_all();
+    let (id, copied) = (net.id(1), copy(&mut net, 1));
+    net.hosts[1].node = None;
+    let mut node = net.boot(copied);
+    node.hold();
+    net.hosts[copied].node = Some(node);
+    net.drain(copied);
+    net.run(30 * SECOND);
+    assert_eq!(seen(&net, 0, id), None);
+    net.start(1);
+    net.run(30 * SECOND);
+    assert_eq!((seen(&net, 0, id), duplicate(&net, 1)), (Some(at(2)), None));
+    // The original has run with a later generation than the clone.
+    net.hosts[1].node = None;
+    net.run(30 * SECOND);
+    let now = net.clocks(copied);
+    net.hosts[copied].node.as_mut().unwrap().end_hold(now);
+    net.drain(copied);
+    net.until(2 * SECOND, |net| [0, 2].iter().all(|by| seen(net, *by, id) == Some(at(200))));
+}
+
+#[test]
 fn an_original_that_starts_after_its_clone_waits_for_the_clone_to_stop() {
     let mut net = Net::new(3);
     net.attach_all();

@@ -185,7 +185,7 @@ impl Net {
     }
 
     /// The clocks of one host.
-    fn clocks(&self, index: usize) -> Now {
+    pub(super) fn clocks(&self, index: usize) -> Now {
         let Now { mono, wall } = self.now();
         Now { mono, wall: wall.offset_by(self.hosts[index].skew) }
     }
