@@ -42,6 +42,7 @@ pub mod http;
 pub mod ipam;
 pub mod keys;
 pub mod lb;
+pub mod machine;
 mod member;
 pub mod metrics;
 pub mod naming;

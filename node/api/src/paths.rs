@@ -161,6 +161,9 @@ pub const RELOAD: &str = "/v1/reload";
 pub const REJOIN: &str = "/v1/rejoin";
 /// `POST` leaves the cluster permanently and returns [`Left`](crate::node::Left). The daemon then exits.
 pub const LEAVE: &str = "/v1/leave";
+/// `POST` of a [`ConfirmMachine`](crate::machine::ConfirmMachine) says whether this machine is a restored host or a
+/// clone, and returns [`ConfirmedMachine`](crate::machine::ConfirmedMachine).
+pub const MACHINE: &str = "/v1/machine";
 
 /// `GET` takes a [`DiffQuery`](crate::diff::DiffQuery) and returns [`Diff`](crate::diff::Diff).
 pub const DIFF: &str = "/v1/diff";

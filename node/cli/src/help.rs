@@ -168,6 +168,16 @@ host that you no longer trust, use `netdbctl host evict`.
 Examples:
   netdbctl host rm old-server";
 
+pub(crate) const HOST_CONFIRM: &str = "\
+If netnode's state comes from another machine, this machine stays out of the
+cluster until you run one of these commands. Use `restored` only if the original
+machine will not return. After `clone`, containers keep running without
+netnode's networks, and you can join the cluster as a new host.
+
+Examples:
+  netdbctl host confirm restored
+  netdbctl host confirm clone";
+
 pub(crate) const COMPLETIONS: &str = "\
 The names of containers, networks and services are completed if your user can
 access the control socket.

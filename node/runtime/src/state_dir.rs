@@ -36,6 +36,9 @@ pub enum StateEntry {
     /// Names the host that this host replaces, until the takeover is complete.
     #[strum(serialize = "replaces")]
     Replaces,
+    /// The firmware ID of the machine on which the host runs.
+    #[strum(serialize = "machine.json")]
+    Machine,
     /// Describes why the host is no longer a member.
     #[strum(serialize = "membership-fault")]
     MembershipFault,
@@ -138,6 +141,7 @@ impl StateEntry {
             | Self::SavedSettings
             | Self::Founder
             | Self::Replaces
+            | Self::Machine
             | Self::MembershipFault
             | Self::Ipv6
             | Self::WireGuard

@@ -7,6 +7,7 @@ pub(crate) mod contacts;
 pub(crate) mod former;
 pub(crate) mod ipv6;
 pub(crate) mod locks;
+pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod network_lists;
 pub(crate) mod own_writes;

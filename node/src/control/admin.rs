@@ -241,6 +241,7 @@ pub(super) async fn leave(
     State(control): State<Arc<Control>>,
     Params(Leave { force }): Params<Leave>,
 ) -> Result<Json<Left>, ApiError> {
+    control.refuse_while_held()?;
     if !force {
         super::held_services::check_none_is_needed(&control.db).await?;
     }

@@ -28,6 +28,7 @@ mod journal;
 mod lb;
 mod load;
 mod locate;
+mod machine;
 mod metrics;
 mod names;
 mod networks;
@@ -63,6 +64,7 @@ use axum::{
 use netdb::StopError;
 use netnode_api::{
     error::{Code, Problem},
+    machine::{ConfirmedMachine, MachineRole},
     node::{Left, Reloaded},
     settings::Setting,
 };
@@ -97,7 +99,12 @@ pub(crate) enum DaemonCommand {
     Settings(oneshot::Sender<Vec<Setting>>),
     /// Leave the cluster, respond, and exit.
     Leave(oneshot::Sender<(Left, Result<(), StopError>)>),
+    /// Accept what the user says about this machine, and respond. A clone then exits.
+    Confirm(MachineRole, oneshot::Sender<Confirmation>),
 }
+
+/// The result of [`DaemonCommand::Confirm`], or `None` if a host that isn't held was called a clone.
+pub(crate) type Confirmation = Option<(ConfirmedMachine, Result<(), StopError>)>;
 
 /// State that all handlers share. It dereferences to the handles of the daemon's components.
 #[derive(Clone)]

@@ -29,6 +29,7 @@ pub(super) async fn rejoin(
     State(control): State<Arc<Control>>,
     JsonBody(Rejoin { token, peers, .. }): JsonBody<Rejoin>,
 ) -> Result<Json<Rejoined>, ApiError> {
+    control.refuse_while_held()?;
     let rejoiner = control.db.rejoiner(&token).map_err(|error| rejoin_error(error.into()))?;
     let resolved = contacts::resolve_all(&peers).await;
     let (given, warnings) =

@@ -19,8 +19,8 @@ use self::signature::{Input, Output, Signature};
 use super::openapi::generator::{Described, Description};
 use super::{
     Control, admin, dashboard, debug, devices, diff, dns, drivers, endpoints, events, evict, find,
-    findings, hosts, ipam, lb, load, metrics, networks, openapi, policies, rejoin, removal, rows,
-    scopes, services, traffic, upgrade, watch, why, wireguard,
+    findings, hosts, ipam, lb, load, machine, metrics, networks, openapi, policies, rejoin,
+    removal, rows, scopes, services, traffic, upgrade, watch, why, wireguard,
 };
 
 /// A handler without its types, so that axum's routing code is generated only once.
@@ -91,6 +91,7 @@ fn cluster_routes() -> Vec<Route> {
         Route::new(&op::DIFF, diff::diff),
         Route::new(&op::SETTINGS, admin::settings),
         Route::new(&op::RELOAD, admin::reload),
+        Route::new(&op::CONFIRM_MACHINE, machine::confirm),
         Route::new(&op::LEAVE, admin::leave),
         Route::new(&op::OPENAPI, openapi::serve),
         Route::new(&op::KEYS, admin::keys),

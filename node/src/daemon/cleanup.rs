@@ -12,6 +12,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
+use netdb::{NetDb, StopError};
 use netnode_kernel::{
     DeviceGateways, Linux, Sandboxes, Xfrm, end_host_dns_redirect, remove_sandbox_tables,
     remove_temporary_tables,
@@ -47,8 +48,25 @@ const MAX_CLEANUP_PASSES: u32 = 40;
 /// Maximum number of endpoints detached concurrently.
 const MAX_CONCURRENT_DETACHES: usize = 32;
 
+/// Detaches all endpoints, makes the node leave, and cleans up the host. Adds to `warnings` if the cleanup fails.
+pub(super) async fn leave(
+    db: &NetDb,
+    endpoints: &Endpoints,
+    state_dir: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<(), StopError> {
+    let sandboxes = detach_all(endpoints).await;
+    let left_cluster = db.leave().await;
+    if let Err(why) = sweep(endpoints, state_dir, sandboxes).await {
+        let warning = format!("cleanup of this host is incomplete: {why}");
+        tracing::warn!("{warning}");
+        warnings.push(warning);
+    }
+    left_cluster
+}
+
 /// Detaches all endpoints while the other nodes can still be notified to stop sending to them.
-pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
+async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
     let all = endpoints.list();
     let sandboxes = all.iter().map(|endpoint| endpoint.local.netns.clone()).collect();
     // Skip the endpoints in the host's namespace, because the routing mesh would only attach its own endpoint again.
@@ -65,7 +83,7 @@ pub(super) async fn detach_all(endpoints: &Endpoints) -> BTreeSet<String> {
 }
 
 /// Removes the remaining kernel state and the cluster's files, after the node has stopped.
-pub(super) async fn sweep(
+async fn sweep(
     endpoints: &Endpoints,
     state_dir: &Path,
     sandboxes: BTreeSet<String>,

@@ -23,10 +23,14 @@ const STEP_BYTES: u64 = 64 << 10;
 const REFILL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Opens the node, first freeing the reserved space if the disk is full. Then reserves space for the next
-/// start.
-pub(crate) async fn open(config: Config) -> Result<NetDb, OpenError> {
+/// start. With `is_held`, the node starts on standby.
+pub(crate) async fn open(config: Config, is_held: bool) -> Result<NetDb, OpenError> {
     let path = config.state_dir.join(StateEntry::Reserve);
-    let db = retry_with_reserve(&path, || NetDb::open(config.clone())).await?;
+    let start = || {
+        let config = config.clone();
+        async move { if is_held { NetDb::open_held(config).await } else { NetDb::open(config).await } }
+    };
+    let db = retry_with_reserve(&path, start).await?;
     // Reserve immediately, before another process fills the space that was just freed.
     if !reserve(path.clone()).await {
         tasks::periodic("the disk reserve", REFILL_INTERVAL, (db.clone(), path), |(db, path)| {

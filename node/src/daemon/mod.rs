@@ -4,6 +4,7 @@
 //! or withdraws its rows if the host is shutting down.
 
 mod cleanup;
+mod confirm;
 mod disk_reserve;
 mod events;
 pub(crate) mod logging;
@@ -28,6 +29,7 @@ use crate::{
     Failure,
     cluster::{
         contacts::Contacts,
+        machine::Machine,
         members::{host_list, host_name},
     },
     control::{self, COMMAND_QUEUE_SIZE, Control, ControlSocket, DaemonCommand, Server},
@@ -103,16 +105,18 @@ pub(crate) async fn run(
     let socket = socket.await.map_err(Failure::new)?;
     let metrics = bind_metrics(settings.metrics_listen).await?;
     check_state_files(&settings.state_dir)?;
-    let db = match disk_reserve::open(wireguard::node_config(&resolved)?).await {
+    let machine = Machine::examine(&settings.state_dir);
+    let db = match disk_reserve::open(wireguard::node_config(&resolved)?, machine.is_held()).await {
         Ok(db) => db,
         Err(OpenError::NotAMember(_)) if systemd::is_managed() => {
             return waiting::wait(settings, socket, &mut signals).await;
         }
         Err(error) => return Err(open_failure(&error)),
     };
+    machine.record().await;
     let (commands, mut command_queue) = mpsc::channel(COMMAND_QUEUE_SIZE);
     let (stop, stopping) = watch::channel(false);
-    let parts = start_components(&db, settings, file, docker).await?;
+    let parts = start_components(&db, settings, (file, machine), docker).await?;
     start_monitors(&db, &parts, settings.timings().monitor_period);
     let control = Control::new(parts.clone(), &settings.state_dir, commands, stopping.clone());
     let servers = serve(socket, metrics, &control, &stopping);
@@ -128,24 +132,11 @@ pub(crate) async fn run(
                 // Errors are logged, and there is no client to report them to.
                 let _ = reload(&mut live).await;
             }
-            Some(command) = command_queue.recv() => match command {
-                DaemonCommand::Leave(reply) => {
-                    tracing::info!("leaving the cluster permanently");
-                    systemd::notify_stopping();
-                    let state_dir = &live.resolved.settings.state_dir;
-                    // The client may have gone away.
-                    let _ = reply.send(leave(&db, &parts, state_dir).await);
-                    break ExitReason::Left;
+            Some(command) = command_queue.recv() => {
+                if let Some(end) = execute(command, &mut live).await {
+                    break end;
                 }
-                DaemonCommand::Settings(reply) => {
-                    // The client may have gone away.
-                    let _ = reply.send(settings::list(&live.resolved));
-                }
-                DaemonCommand::Reload(reply) => {
-                    // The client may have gone away.
-                    let _ = reply.send(reload(&mut live).await);
-                }
-            },
+            }
             never = &mut watchdog => match never {},
             reason = tasks::fatal_failure() => break ExitReason::Failed(reason),
         }
@@ -158,6 +149,29 @@ pub(crate) async fn run(
     }
     log.abort();
     result
+}
+
+/// Executes a command of the control API, and returns a reason if the daemon must exit. Replies may fail, because the
+/// client may have gone away.
+async fn execute(command: DaemonCommand, live: &mut LiveSettings) -> Option<ExitReason> {
+    let (parts, state_dir) = (&live.parts, &live.resolved.settings.state_dir);
+    match command {
+        DaemonCommand::Leave(reply) => {
+            tracing::info!("leaving the cluster permanently");
+            systemd::notify_stopping();
+            let _ = reply.send(leave(&parts.db, parts, state_dir).await);
+            return Some(ExitReason::Left);
+        }
+        DaemonCommand::Confirm(role, reply) => {
+            if confirm::execute(parts, state_dir, role, reply).await {
+                return Some(ExitReason::Left);
+            }
+            notify_ready(parts);
+        }
+        DaemonCommand::Settings(reply) => drop(reply.send(settings::list(&live.resolved))),
+        DaemonCommand::Reload(reply) => drop(reply.send(reload(live).await)),
+    }
+    None
 }
 
 /// Fails on a damaged state file before gossip starts. In a restart loop, the other hosts would otherwise hear from
@@ -182,8 +196,8 @@ fn announce_start(parts: &Context, resolved: &Resolved) {
 }
 
 /// Notifies the service manager, and sets the line that `systemctl status` shows.
-fn notify_ready(Context { db, config_file, .. }: &Context) {
-    let status = match config_file.fault() {
+fn notify_ready(Context { db, config_file, machine, .. }: &Context) {
+    let status = match machine.fault().or_else(|| config_file.fault()) {
         Some(fault) => {
             tracing::error!("{fault}");
             format!("fault: {fault}")
@@ -216,7 +230,7 @@ fn start_monitors(db: &NetDb, parts: &Context, period: Duration) {
 async fn start_components(
     db: &NetDb,
     settings: &Settings,
-    config_file: ConfigFile,
+    (config_file, machine): (ConfigFile, Machine),
     docker: Option<netnode_docker::Config>,
 ) -> Result<Context, Failure> {
     let state_dir = &settings.state_dir;
@@ -226,7 +240,7 @@ async fn start_components(
     // can't remove them.
     let _ = spawn_blocking(netnode_kernel::remove_temporary_tables).await;
     namespaces::recover(state_dir).await;
-    let wireguard = WireGuard::start(db, settings).await?;
+    let wireguard = WireGuard::start(db, settings, &machine).await?;
     let founding = setup::load_founder_pools(settings)?;
     let policy = wireguard.policy.subscribe();
     let networks = Networks::start(db, founding, settings, policy.clone());
@@ -261,8 +275,7 @@ async fn start_components(
     });
     let discovery = OptionFuture::from(discovery).await.transpose().map_err(discovery_failure)?;
     let policies = Policies::start(db, (&networks, &endpoints, &dns), inventory, state_dir).await;
-    let devices =
-        Devices::start(db, &networks, &endpoints, settings).await.map_err(Failure::new)?;
+    let devices = Devices::start(db, &networks, &endpoints, settings, &machine).await;
     let contacts = Contacts::start(db, state_dir, settings.timings().monitor_period * 2);
     tasks::stateless("the record of the last shutdown", db, crate::cluster::shutdowns::withdraw);
     Ok(Context {
@@ -274,9 +287,10 @@ async fn start_components(
         endpoints,
         policies: policies.map_err(Failure::new)?,
         dns,
-        devices,
+        devices: devices.map_err(Failure::new)?,
         wireguard,
         contacts,
+        machine,
         config_file,
         docker,
         discovery,
@@ -313,13 +327,7 @@ async fn leave(db: &NetDb, parts: &Context, state_dir: &Path) -> (Left, Result<(
     warnings.extend(
         unnotified_members_warning(db).await.inspect(|warning| tracing::warn!("{warning}")),
     );
-    let sandboxes = cleanup::detach_all(endpoints).await;
-    let left_cluster = db.leave().await;
-    if let Err(why) = cleanup::sweep(endpoints, state_dir, sandboxes).await {
-        let warning = format!("cleanup of this host is incomplete: {why}");
-        tracing::warn!("{warning}");
-        warnings.push(warning);
-    }
+    let left_cluster = cleanup::leave(db, endpoints, state_dir, &mut warnings).await;
     (Left { ranges_handed_over: taken, ranges_left: left, warnings }, left_cluster)
 }
 

@@ -52,6 +52,8 @@ impl Devices {
 
     /// Restores the gateways after a reboot, and repairs them until the node stops.
     pub(super) async fn maintain(&self) -> Result<(), Stopped> {
+        // The tunnels' keys may be copies of another machine's keys.
+        self.machine.released().await;
         let (mut catalog, deadline) = (self.networks.watch(), Instant::now() + CONFIRM_TIMEOUT);
         while !self.own().await.is_empty()
             && Instant::now() < deadline

@@ -37,6 +37,7 @@ pub(crate) use self::{
     rows::{DEVICES, Listed, REMOVALS, decode_removal},
 };
 use crate::{
+    cluster::machine::Machine,
     endpoints::{AttachError, Endpoint, Endpoints},
     networks::Networks,
     runtime::{fallbacks::Fallback, state_file::StateFileError, tasks},
@@ -87,6 +88,7 @@ pub(crate) struct Devices {
     /// The search domain for devices, or `None` if the DNS server is off or listens on IPv6.
     pub(crate) dns_domain: Option<String>,
     db: NetDb,
+    machine: Machine,
     tables: DeviceTables,
     networks: Networks,
     endpoints: Endpoints,
@@ -117,11 +119,13 @@ impl Devices {
         networks: &Networks,
         endpoints: &Endpoints,
         settings: &Settings,
+        machine: &Machine,
     ) -> Result<Arc<Self>, DeviceError> {
         let has_dns = settings.dns_listen.is_some_and(|at| at.0.is_ipv4());
         let devices = Arc::new(Self {
             dns_domain: has_dns.then(|| settings.dns_domain.0.clone()),
             db: db.clone(),
+            machine: machine.clone(),
             tables: DeviceTables::open(db).await?,
             networks: networks.clone(),
             endpoints: endpoints.clone(),

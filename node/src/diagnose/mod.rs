@@ -25,9 +25,16 @@ use netnode_docker::{BoundRange, FoundContainer};
 pub(crate) use self::doctor::{plugin_warnings::WarningStore, sync::Unsynced};
 use self::fault::{Fault, Reason};
 use crate::{
-    cluster::contacts::Contacts, devices::Devices, discovery::Discovery, dns::Dns,
-    endpoints::Endpoints, networks::Networks, policies::Policies, runtime::config_file::ConfigFile,
-    services::Services, wireguard::WireGuard,
+    cluster::{contacts::Contacts, machine::Machine},
+    devices::Devices,
+    discovery::Discovery,
+    dns::Dns,
+    endpoints::Endpoints,
+    networks::Networks,
+    policies::Policies,
+    runtime::config_file::ConfigFile,
+    services::Services,
+    wireguard::WireGuard,
 };
 
 /// Handles to the daemon's components, which diagnoses examine and API handlers use.
@@ -42,6 +49,7 @@ pub(crate) struct Context {
     pub(crate) devices: Arc<Devices>,
     pub(crate) wireguard: WireGuard,
     pub(crate) contacts: Contacts,
+    pub(crate) machine: Machine,
     pub(crate) config_file: ConfigFile,
     pub(crate) unsynced: Unsynced,
     /// Whether this host has had a default route since the daemon started.

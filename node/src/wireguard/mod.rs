@@ -71,7 +71,7 @@ pub(crate) use switch::SwitchError;
 
 use crate::{
     Failure,
-    cluster::{contacts, tables::cluster_table},
+    cluster::{contacts, machine::Machine, tables::cluster_table},
     dataplane::reconcile::guard_wireguard,
     runtime::{fallbacks::Fallback, state_dir::StateEntry, tasks},
     settings::{Endpoint, Resolved, Settings},
@@ -153,7 +153,11 @@ fn load(state_dir: &Path) -> Result<StoredState, Failure> {
 
 impl WireGuard {
     /// Spawns the tasks. If WireGuard was active, tries to restore the interface before returning.
-    pub(crate) async fn start(db: &NetDb, settings: &Settings) -> Result<Self, Failure> {
+    pub(crate) async fn start(
+        db: &NetDb,
+        settings: &Settings,
+        machine: &Machine,
+    ) -> Result<Self, Failure> {
         // Register first, because a joiner that gets no response has to try again.
         let joiners = db.serve_joiners().await.map_err(Failure::new)?;
         let checks = db.serve(switch::TOPIC).await.map_err(Failure::new)?;
@@ -176,10 +180,8 @@ impl WireGuard {
         let (live, ssh_ports) = (LiveSettings::from(settings), stored.ssh_ports.take());
         let ssh_ports = Arc::new(ssh_ports.unwrap_or_default());
         if stored.stage > Stage::Off {
-            let (folder, ports) = (
-                settings.state_dir.join(StateEntry::Namespaces),
-                live.open_ports(&host, &ssh_ports),
-            );
+            let folder = settings.state_dir.join(StateEntry::Namespaces);
+            let ports = live.open_ports(&host, &ssh_ports);
             GUARD.check(tasks::blocking(move || guard_wireguard(&folder, ports)).await);
         }
         let (want, wanted) = watch::channel(stored.stage);
@@ -192,7 +194,7 @@ impl WireGuard {
         let this = Self {
             db: db.clone(),
             table,
-            status: paths::start(&host, &keys, &stored, inputs).await,
+            status: paths::start(&host, &keys, &stored, inputs, machine).await,
             host,
             view,
             outside,

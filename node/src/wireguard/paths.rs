@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
+use futures_util::future::OptionFuture;
 use netdb::{MemberState, NodeId, Time};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{HostChanges, LinkSetup};
@@ -23,7 +24,10 @@ use super::{
     rows::ClusterView,
     store::{StoredState, UnderlayInfo},
 };
-use crate::runtime::{fallbacks::Fallback, tasks, timers};
+use crate::{
+    cluster::machine::Machine,
+    runtime::{fallbacks::Fallback, tasks, timers},
+};
 
 const REMOVE: Fallback = Fallback::note(
     Cause::WireGuard,
@@ -71,6 +75,8 @@ struct PathTask {
     host: Arc<Host>,
     keys: Arc<Keys>,
     inputs: Inputs,
+    /// Set while the host is held on standby. The interface then has no peers, which would roam to this machine.
+    held: Option<Machine>,
     link: Link,
     probes: Probes,
     uplink: Uplink,
@@ -95,12 +101,14 @@ pub(super) async fn start(
     keys: &Arc<Keys>,
     stored: &StoredState,
     inputs: Inputs,
+    machine: &Machine,
 ) -> watch::Receiver<Arc<LinkStatus>> {
     let now = Instant::now();
     let mut task = PathTask {
         host: Arc::clone(host),
         keys: Arc::clone(keys),
         inputs,
+        held: machine.is_held().then(|| machine.clone()),
         link: Link::default(),
         probes: Probes::default(),
         uplink: Uplink::default(),
@@ -156,6 +164,11 @@ impl PathTask {
                     if self.peers.paths().count() > known {
                         ticks.reset_immediately();
                     }
+                }
+                Some(()) = OptionFuture::from(self.held.as_ref().map(Machine::released)) => {
+                    self.held = None;
+                    self.update_members();
+                    ticks.reset_immediately();
                 }
                 Ok(()) = self.inputs.named.changed() => self.update_members(),
                 Ok(()) = self.inputs.outside.changed() => self.next_setup = Instant::now(),
@@ -283,7 +296,8 @@ impl PathTask {
         if !self.has_link {
             return;
         }
-        let members = view.directory.iter().filter_map(|(node, announcement)| {
+        let announced = view.directory.iter().filter(|_| self.held.is_none());
+        let members = announced.filter_map(|(node, announcement)| {
             let state = view.members.get(&node).filter(|_| announcement.stage > Stage::Off)?;
             let is_live = matches!(state, MemberState::Alive | MemberState::Suspect);
             let named = named.get(&node).cloned().unwrap_or_default();

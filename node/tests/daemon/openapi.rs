@@ -101,6 +101,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "addRules" | "removeRules" => {
             ("", json!({ "subject": "web", "egress": ["lan"] }).to_string())
         }
+        "confirmMachine" => ("", json!({ "role": "restored" }).to_string()),
         "learn" => ("", json!({ "duration_s": 60 }).to_string()),
         "updateService" => ("", json!({ "label": { "tier": "front" } }).to_string()),
         "ipamReclaim" => ("", json!({ "nodes": ["c"], "check": true }).to_string()),

@@ -1,7 +1,8 @@
-//! Client methods for protocol upgrades and WireGuard.
+//! Client methods for protocol upgrades, WireGuard and copied hosts.
 
 use super::{Client, ClientError};
 use crate::{
+    machine::{ConfirmMachine, ConfirmedMachine},
     operations as op,
     upgrade::Upgrade,
     wireguard::{SwitchWireGuard, WireGuard},
@@ -16,6 +17,14 @@ impl Client {
     /// Upgrades the cluster's protocol version without waiting for hosts that are down.
     pub async fn finish_upgrade(&self) -> Result<Upgrade, ClientError> {
         self.call(op::FINISH_UPGRADE).await
+    }
+
+    /// Says whether this machine is a restored host or a clone. On a clone, the daemon then exits.
+    pub async fn confirm_machine(
+        &self,
+        request: &ConfirmMachine,
+    ) -> Result<ConfirmedMachine, ClientError> {
+        self.send(op::CONFIRM_MACHINE, request).await
     }
 
     /// Returns whether the cluster uses WireGuard, and the path to each host.

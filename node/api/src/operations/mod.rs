@@ -29,9 +29,10 @@ use crate::{
     ipam::{Reclaim, Takeovers, Usage, UsageQuery},
     keys::{Keys, RotateToken, Token},
     lb::{LbQuery, VirtualAddress},
+    machine::{ConfirmMachine, ConfirmedMachine},
     metrics::Metric,
     networks::{CreateNetwork, Network, NetworkDetail, RemoveNetwork},
-    node::{Left, Member, Rejoin, Rejoined, Reloaded, Scope, Scopes, Stats, Status},
+    node::{Leave, Left, Member, Rejoin, Rejoined, Reloaded, Scope, Scopes, Stats, Status},
     paths,
     policies::{
         ChangeRules, ChangedRules, Denials, Learn, Learning, Policies, PolicyQuery, Suggestion,
@@ -66,7 +67,10 @@ pub const SETTINGS: Operation<(), (), Json<Vec<Setting>>> =
         .summary("List all settings with their values and sources");
 pub const RELOAD: Operation<(), (), Json<Reloaded>> = declare(Post, paths::RELOAD, "reload")
     .summary("Reload the settings that can change without a restart");
-pub const LEAVE: Operation<crate::node::Leave, (), Json<Left>> =
+pub const CONFIRM_MACHINE: Operation<(), Json<ConfirmMachine>, Json<ConfirmedMachine>> =
+    declare(Post, paths::MACHINE, "confirmMachine")
+        .summary("Say whether this machine is a restored host or a clone");
+pub const LEAVE: Operation<Leave, (), Json<Left>> =
     declare(Post, paths::LEAVE, "leave").summary("Leave the cluster permanently and stop netnode");
 pub const OPENAPI: Operation<(), (), JsonText> =
     declare(Get, paths::OPENAPI, "openapi").summary("Get this API description");

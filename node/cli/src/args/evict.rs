@@ -16,8 +16,33 @@ pub(crate) enum Host {
     /// Remove hosts that are permanently down (same as `netdbctl ipam reclaim`)
     #[command(alias = "remove", after_help = help::HOST_RM)]
     Rm(super::ipam::Reclaim),
+    /// Say whether this machine is a restored host or a clone
+    #[command(after_help = help::HOST_CONFIRM)]
+    Confirm {
+        #[command(subcommand)]
+        command: Confirm,
+    },
     #[command(flatten)]
     Eviction(Node),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Confirm {
+    /// Take the original machine's place in the cluster
+    #[command(after_help = help::HOST_CONFIRM)]
+    Restored {
+        #[command(flatten)]
+        json: Json,
+    },
+    /// Delete the copied identity and keys, without contacting the cluster
+    #[command(after_help = help::HOST_CONFIRM)]
+    Clone {
+        /// Do not prompt for confirmation
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        json: Json,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -18,6 +18,7 @@ mod ipam;
 mod keys;
 mod lb;
 mod load;
+mod machine;
 mod network;
 mod node;
 mod policy;
@@ -70,9 +71,7 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Status { json } => node::status(client, io, json.json).await,
         Command::Ps(list) => endpoint::list(list, client, io).await,
         Command::Version { json } => version::version(client, io, json.json).await,
-        Command::Members { format } | Command::Node { command: Host::Ls { format } } => {
-            node::members(client, io, format).await
-        }
+        Command::Members { format } => node::members(client, io, format).await,
         Command::Stats { json } => node::stats(client, io, json.json).await,
         Command::Metrics { json } => node::metrics(client, io, json.json).await,
         Command::Completions { shell } => generated::completions(io, shell),
@@ -125,16 +124,22 @@ pub(crate) async fn run(command: Command, client: &Client, io: &mut Io<'_>) -> R
         Command::Complete { network, json } => {
             scope::complete(client, io, &network, json.json).await
         }
-        Command::Node { command: Host::Rm(it) } => ipam::run(Ipam::Reclaim(it), client, io).await,
-        Command::Node { command: Host::Eviction(command) } => {
-            evict::node(command, client, io).await
-        }
+        Command::Node { command } => host(command, client, io).await,
         Command::Authority { command } => evict::authority(command, client, io).await,
         Command::Keys { command } => keys::run(command, client, io).await,
         Command::Upgrade { command } => upgrade::run(command, client, io).await,
         Command::WireGuard { command } => wireguard::run(command, client, io).await,
         Command::Token { command } => keys::token(command, client, io).await,
         Command::Table { command } => table(command, client, io).await,
+    }
+}
+
+async fn host(command: Host, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    match command {
+        Host::Ls { format } => node::members(client, io, format).await,
+        Host::Rm(reclaim) => ipam::run(Ipam::Reclaim(reclaim), client, io).await,
+        Host::Confirm { command } => machine::run(command, client, io).await,
+        Host::Eviction(command) => evict::node(command, client, io).await,
     }
 }
 

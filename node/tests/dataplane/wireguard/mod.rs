@@ -2,6 +2,7 @@
 //! simulator's scenario `routers` bounds that time.
 
 mod clear_text;
+mod cloned;
 mod device_life;
 mod devices;
 mod direct;
