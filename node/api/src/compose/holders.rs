@@ -123,7 +123,9 @@ impl Projects {
         if let Some(Row { record: stored, .. }) = stored {
             // A network that was created again has a new ID, which the other hosts' records may lack.
             for other in others().filter(|it| it.competes_by_name_with(local)) {
-                if !other.competes_with(&record) {
+                // The loser of a promotion drops the networks that it doesn't use, so the winner can't rely on them.
+                let is_winner = stored.is_promoted() && stored.rank < other.rank;
+                if is_winner || !other.competes_with(&record) {
                     record.networks.extend(&other.networks & &stored.networks);
                 }
             }

@@ -200,6 +200,16 @@ fn without_a_container_the_holder_follows_a_new_network_of_its_project() {
 }
 
 #[test]
+fn the_later_promotion_keeps_covering_a_network_with_the_same_name() {
+    let both = |rank| Instance { networks: ["n".into(), "other".into()].into(), ..db(rank, true) };
+    for (other_rank, count) in [(-1, 2), (-9, 1)] {
+        let mut all = projects(&[("a", both(-5)), ("b", both(other_rank))]);
+        let row = review(&mut all, &host(&[(Activity::Running, db(0, true))])).unwrap();
+        assert_eq!(row.networks.len(), count, "{other_rank}");
+    }
+}
+
+#[test]
 fn the_row_lists_the_names_of_all_replicas() {
     let replicas = ["db-1", "db-2"].map(|name| {
         (Activity::Running, Instance { names: Some([name.into()].into()), ..db(0, true) })
