@@ -27,6 +27,7 @@ mod forgeries;
 mod forgotten;
 mod founder;
 mod half_off;
+mod holders;
 mod idle;
 mod join_populated;
 mod kill;
@@ -152,6 +153,7 @@ const LISTED: &[Scenario] = &[
     containers::SCENARIO,
     lifecycle::SCENARIO,
     lifecycle::REMOVAL,
+    holders::SCENARIO,
     churn::SCENARIO,
 ];
 

@@ -32,7 +32,7 @@ const LOSER_WINS: Break = Break {
 };
 
 /// Each of these mutations needs a separate build, so only long runs include them.
-const OTHERS: [Break; 19] = [
+const OTHERS: [Break; 22] = [
     Break {
         what: "merge: the write that arrives last wins",
         file: "netdb/core/src/replica/mod.rs",
@@ -137,6 +137,27 @@ const OTHERS: [Break; 19] = [
         rule: "own.record.is_lasting || is_recreated",
         broken: "is_recreated",
         shows: "lifecycle",
+    },
+    Break {
+        what: "holders: a second container starts after `down` has removed the holder's network",
+        file: "node/lifecycle/src/service_names/starts.rs",
+        rule: "named.filter(|_| is_alone)",
+        broken: "named.filter(|_| !is_alone)",
+        shows: "holders",
+    },
+    Break {
+        what: "holders: the upgrade elects a host",
+        file: "node/lifecycle/src/service_names/containers.rs",
+        rule: "if row.origin == InstanceOrigin::Starting {",
+        broken: "if row.origin != InstanceOrigin::Start {",
+        shows: "holders",
+    },
+    Break {
+        what: "holders: `promote` loses against an earlier promotion that has not arrived",
+        file: "node/lifecycle/src/service_names/commands.rs",
+        rule: ".min(now_us.saturating_neg())",
+        broken: ".min(-1)",
+        shows: "holders",
     },
     Break {
         what: "shared names: a client gets another project's service while its own is stopped",

@@ -32,6 +32,7 @@ pub mod story;
 
 use std::time::Duration;
 
+pub(super) use self::replica::{host_id, on_host};
 use self::{
     docker::Project,
     lab::{Fault, Files, Lab},

@@ -21,8 +21,16 @@ pub const LOSSES: [u32; 3] = [0, 5, 20];
 pub const QUICK_NODES: usize = 50;
 const CHURN: &str = "churn";
 /// The scenarios besides `churn` that choose their steps at random, and therefore run with several seeds.
-const RANDOM: [&str; 7] =
-    ["address-reuse", "containers", "forgeries", "lifecycle", "removal", "routers", "shared-names"];
+const RANDOM: [&str; 8] = [
+    "address-reuse",
+    "containers",
+    "forgeries",
+    "holders",
+    "lifecycle",
+    "removal",
+    "routers",
+    "shared-names",
+];
 /// The number of churn runs per run of each `RANDOM` scenario.
 const CHURN_FOR_EACH: u64 = 18;
 
@@ -80,7 +88,7 @@ mod tests {
         let names: BTreeSet<_> = all.iter().map(|run| run.scenario.name).collect();
         assert_eq!(names.len(), scenario::all().len());
         let random = all.iter().filter(|run| RANDOM.contains(&run.scenario.name));
-        assert_eq!(random.count(), 34);
+        assert_eq!(random.count(), 38);
         for scenario in scenario::all() {
             let own = all.iter().filter(|run| run.scenario.name == scenario.name);
             let sizes: BTreeSet<_> = own.map(|run| run.nodes).collect();

@@ -44,7 +44,7 @@ pub(super) struct Replica {
     pub(super) lists: BTreeMap<(&'static str, usize), NetworkId>,
 }
 
-pub(super) fn host_id(host: usize) -> HostId {
+pub(in crate::scenario) fn host_id(host: usize) -> HostId {
     host.to_string().as_str().into()
 }
 
@@ -160,7 +160,11 @@ impl Replica {
     }
 }
 
-fn on_host<T: DeserializeOwned>(key: &str, value: &[u8], own: &str) -> Option<OnHost<T>> {
+pub(in crate::scenario) fn on_host<T: DeserializeOwned>(
+    key: &str,
+    value: &[u8],
+    own: &str,
+) -> Option<OnHost<T>> {
     let (host, record) = (key.rsplit_once('/')?.1.to_owned(), serde_json::from_slice(value).ok()?);
     let (is_self, host_id) = (host == own, host.clone());
     Some(OnHost { host_id, host, is_self, is_expired: false, is_lost: false, record })
