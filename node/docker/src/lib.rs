@@ -256,7 +256,7 @@ impl Plugin {
             hand_overs: HandOvers::default(),
             policies: Policies::default(),
             services: Services::default(),
-            holders: Holders::default(),
+            holders: Holders::new(),
             publisher: Publisher::default(),
             starting: Starting::default(),
             unhealthy: Unhealthy::default(),

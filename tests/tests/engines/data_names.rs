@@ -85,9 +85,10 @@ async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_hos
 
 /// Docker's resolver must not answer with the copy while netnode is stopped.
 async fn check_without_netnode(host: &Machine, node: &mut Node, copy: &str) {
-    let pid = host.pid("client").await.unwrap().to_string();
+    let (init, pid) = (host.host.init.unwrap(), host.pid("client").await.unwrap());
+    let netns = format!("--net=/proc/{init}/root/proc/{pid}/ns/net");
     until("Docker's resolver is blocked", async || {
-        let list = ["-t", &pid, "-n", "nft", "list", "table", "ip", "netnode-names-guard"];
+        let list = [&netns, "nft", "list", "table", "ip", "netnode-names-guard"];
         command::run(Command::new("nsenter").args(list)).await?.succeeded()
     })
     .await

@@ -1,6 +1,6 @@
 //! Tests which containers are refused because another host holds their service, and which must start nevertheless.
 
-use std::fs;
+use std::{collections::BTreeMap, fs};
 
 use anyhow::ensure;
 use netdb_tests::{
@@ -9,6 +9,7 @@ use netdb_tests::{
     wait::until,
 };
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 use crate::{
     docker::wait_network,
@@ -86,10 +87,10 @@ async fn a_second_database_is_refused_until_the_volume_is_gone_or_its_host_is_pr
     wait_network(a, "shop_default", true).await;
     run(a, "ON=a docker compose up -d --scale db=2 db && docker rm -f shop-db-2").await;
     wait_reached(b, "db", "a").await;
-    assert_eq!(
-        run(b, "docker compose --progress quiet run --rm -T db wget -qO- http://db/").await,
-        "a"
-    );
+    // Before Docker 28, a container's first query can precede netnode's redirect.
+    let ask = "for n in $(seq 20); do wget -qO- http://db/ 2>/dev/null && break; sleep 0.5; done";
+    let one_off = format!("docker compose --progress quiet run --rm -T db sh -c '{ask}'");
+    assert_eq!(run(b, &one_off).await, "a");
     refused(a, "netdbctl leave --yes", "has the data of service db of project shop").await;
 
     cut_off(a, nodes).await;
@@ -132,17 +133,17 @@ async fn unrelated_stacks_stay_apart_on_an_external_network_and_only_shared_data
     wait_recorded(&nodes[1], "vault", 1).await;
     refused(b, &format!("{RUN} --rm --name vault -v /data bb"), "promote --container vault").await;
     for flags in [
-        "-v v:/data:ro --tmpfs /tmp -v /run/docker.sock:/s",
-        "-v v:/data -l netnode.volumes=per-host",
+        "-v own:/data:ro --tmpfs /tmp -v /run/docker.sock:/s",
+        "-v own:/data -l netnode.volumes=per-host",
     ] {
         run(b, &format!("{RUN} --name vault {flags} bb && docker rm -f vault")).await;
     }
     // A container that has run on another network is still a second container.
-    run(b, "docker run --name vault -v v:/data bb true && docker network connect front vault")
+    run(b, "docker run --name vault -v own:/data bb true && docker network connect front vault")
         .await;
     refused(b, "docker start vault", HELD).await;
     run(b, "netdbctl compose promote --container vault && docker start vault").await;
-    let name = format!("netdbctl ps | grep -c '^vault[.]{}'", nodes[0].name());
+    let name = format!("netdbctl ps | grep -c 'vault[.]{}'", nodes[0].name());
     wait_output(a, ".", &name, "1").await;
 }
 
@@ -169,20 +170,23 @@ async fn what_ran_on_two_hosts_before_the_upgrade_stays_on_both_until_the_user_c
     run(a, "ON=a docker compose up -d").await;
     wait_recorded(&engines.cluster.nodes[1], "db", 1).await;
     run(b, "netdbctl compose -p shop allow-copies db && ON=b docker compose up -d").await;
-    return_to_earlier_release(&mut engines).await;
+    let fault = "netdbctl doctor | tr -s '\\n ' ' ' | grep -c 'fault container: service db of project shop has a separate'";
+    for is_rollback in [true, false] {
+        wait_recorded(&engines.cluster.nodes[0], "db", 2).await;
+        return_to_earlier_release(&mut engines, is_rollback).await;
+        wait_output(&engines.machines[0], ".", fault, "1").await;
+    }
 
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     save([a, b], "shop/compose.yml", &file(EXTERNAL, ""));
-    let fault = "netdbctl doctor | tr -s '\\n ' ' ' | grep -c 'fault container: service db of project shop has a separate'";
-    wait_output(a, ".", fault, "1").await;
     run(b, "docker compose down && ON=b docker compose up -d").await;
     wait_reached(b, "db", "a b").await;
     run(a, "netdbctl compose promote db").await;
     wait_reached(b, "db", "a").await;
 }
 
-/// Removes the rows and the record that release 0.5.0 lacks, and starts both hosts again.
-async fn return_to_earlier_release(engines: &mut Engines) {
+/// Leaves the rows that release 0.5.0 would, and starts both hosts again. A rollback keeps the record of the upgrade.
+async fn return_to_earlier_release(engines: &mut Engines, is_rollback: bool) {
     let Engines { machines, cluster, .. } = engines;
     for machine in &mut *machines {
         machine.end("dockerd", Signal::SIGTERM).await.unwrap();
@@ -192,12 +196,16 @@ async fn return_to_earlier_release(engines: &mut Engines) {
         let path = node.state_dir().join("docker.json");
         let mut state: serde_json::Value =
             serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
-        state.as_object_mut().unwrap().remove("inherited").unwrap();
+        state.as_object_mut().unwrap().retain(|key, _| is_rollback || key != "inherited");
         fs::write(path, state.to_string()).unwrap();
         node.start().await.unwrap();
         for own in node.client().projects().await.unwrap().instances.iter().filter(|it| it.is_self)
         {
             node.client().erase(&own.host_id, &own.record).await.unwrap();
+            let data = own.record.networks.iter().map(|id| (id, json!({ "volume": "/etc/db" })));
+            let usage = serde_json::to_vec(&data.collect::<BTreeMap<_, _>>()).ok();
+            let client = node.client();
+            client.set_host_row("docker-services", "shop_db", &own.host_id, usage).await.unwrap();
         }
     }
     for node in &cluster.nodes {

@@ -94,7 +94,7 @@ async fn why_reports_ambiguous_names_and_the_host_and_state_of_a_stopped_backend
     n1.add_flags(FAST_DETECTION);
     n1.terminate().await.unwrap();
     n1.start().await.unwrap();
-    wait_output(n1, why, "a container of service shop_db is on host n2, which is").await;
+    wait_output(n1, why, "a container of service shop_db-n2 is on host n2, which is").await;
 }
 
 /// Adds another project's `db`, first on a Docker bridge and then on a netnode network, and removes it again.
@@ -105,12 +105,12 @@ async fn ambiguous_names_are_reported(machine: &Machine, node: &Node) {
     machine.docker(&["network", "create", "wiki"]).await.unwrap();
     machine.docker(&["network", "connect", "wiki", "web"]).await.unwrap();
     start_db(machine, "wiki", &["--network=wiki", "--network-alias=db"]).await;
-    wait_output(node, why, "service shop_db (network shop) and wiki-db-1 (network wiki)").await;
+    wait_output(node, why, "service shop_db-n2 (network shop) and wiki-db-1 (network wiki)").await;
 
     for name in ["web", "wiki-db-1"] {
         machine.docker(&["network", "connect", "proxy", name]).await.unwrap();
     }
-    let both = "matches service shop_db (network shop) and service wiki_db (network proxy)";
+    let both = "matches service shop_db-n2 (network shop) and service wiki_db-n1 (network proxy)";
     for line in [why, "why db web"] {
         wait_output(node, line, both).await;
     }

@@ -1,14 +1,25 @@
-//! Client methods for protocol upgrades, WireGuard and copied hosts.
+//! Client methods for leaving the cluster, protocol upgrades, WireGuard and copied hosts.
 
 use super::{Client, ClientError};
 use crate::{
     machine::{ConfirmMachine, ConfirmedMachine},
+    node::Left,
     operations as op,
     upgrade::Upgrade,
     wireguard::{SwitchWireGuard, WireGuard},
 };
 
 impl Client {
+    /// Transfers the node's address ranges to other nodes, and leaves the cluster permanently. The daemon then exits.
+    pub async fn leave(&self) -> Result<Left, ClientError> {
+        self.call(op::LEAVE).await
+    }
+
+    /// Like [`Self::leave`], even if this host has the data of a service that other hosts use.
+    pub async fn force_leave(&self) -> Result<Left, ClientError> {
+        self.call(op::LEAVE.query(&[("force", "true")])).await
+    }
+
     /// Returns the cluster's protocol version and the hosts that block an upgrade.
     pub async fn upgrade(&self) -> Result<Upgrade, ClientError> {
         self.call(op::UPGRADE).await

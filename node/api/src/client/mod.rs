@@ -42,7 +42,7 @@ use crate::{
     keys::{Keys, RotateToken, Token},
     lb::VirtualAddress,
     metrics::Metric,
-    node::{Left, Member, Reloaded, Scope, Scopes, Stats, Status},
+    node::{Member, Reloaded, Scope, Scopes, Stats, Status},
     operations::{self as op, Json, Method, Operation},
     rows::{Receipt, RowQuery, Table, Write},
     services::{CreateService, Service, ServiceDetail, UpdateService},
@@ -484,16 +484,6 @@ impl Client {
         request: &crate::node::Rejoin,
     ) -> Result<crate::node::Rejoined, ClientError> {
         self.send(op::REJOIN, request).await
-    }
-
-    /// Transfers the node's address ranges to other nodes, and leaves the cluster permanently. The daemon then exits.
-    pub async fn leave(&self) -> Result<Left, ClientError> {
-        self.call(op::LEAVE).await
-    }
-
-    /// Like [`Self::leave`], even if this host has the data of a service that other hosts use.
-    pub async fn force_leave(&self) -> Result<Left, ClientError> {
-        self.call(op::LEAVE.query(&[("force", "true")])).await
     }
 
     async fn get_text<R>(&self, op: Operation<(), (), R>) -> Result<String, ClientError> {

@@ -22,6 +22,9 @@ pub struct Instance {
     pub service: String,
     /// The name of the netnode service, if the container has one.
     pub service_name: Option<String>,
+    /// The published ports and the proxy rules through which all hosts reach the container, if its project belongs to its
+    /// host. The same service of another host competes for them.
+    pub entrances: BTreeSet<String>,
     /// The IDs of the cluster networks of the container and of its project.
     pub networks: BTreeSet<String>,
     /// The names of the container's networks. They outlast a network that Compose removes and creates again.
@@ -118,9 +121,16 @@ impl Instance {
 
     /// Whether both instances hold the same thing, on any networks.
     pub fn is_same_service(&self, other: &Self) -> bool {
-        (self.kind, &self.service) == (other.kind, &other.service)
-            && (self.kind == InstanceKind::Label
-                || self.cluster_project() == other.cluster_project())
+        let is_same_project = self.cluster_project() == other.cluster_project()
+            || (self.project == other.project && !self.entrances.is_disjoint(&other.entrances));
+        self.kind == other.kind
+            && match self.kind {
+                InstanceKind::Label => self.service == other.service,
+                InstanceKind::Data => {
+                    (self.service == other.service && is_same_project)
+                        || (self.service_name.is_some() && self.service_name == other.service_name)
+                }
+            }
     }
 
     /// Whether a client could reach both instances by the same name.
@@ -158,6 +168,9 @@ impl Instance {
     pub fn shown_service(&self) -> String {
         match (self.kind, &*self.project) {
             (InstanceKind::Label, _) => format!("service {}", self.service),
+            (InstanceKind::Data, "") if self.serves(&self.service) => {
+                format!("service {}", self.service)
+            }
             (InstanceKind::Data, "") => format!("container {}", self.service),
             (InstanceKind::Data, project) => {
                 format!("service {} of project {project}", self.service)

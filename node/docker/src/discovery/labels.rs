@@ -83,6 +83,13 @@ fn split_key(key: &str) -> Option<(String, String)> {
         .then(|| (format!("traefik.{protocol}.{kind}.{name}"), option.to_lowercase()))
 }
 
+/// The rules of the Traefik routers that lead to a container with these labels.
+pub(crate) fn served_rules(labels: &BTreeMap<String, String>) -> BTreeSet<String> {
+    let container = Description { labels: labels.clone(), ..Description::default() };
+    let routers = Definitions::of(&container).routes.into_values().flatten();
+    routers.filter_map(|mut options| options.remove("rule")).collect()
+}
+
 /// Whether an object's label prefix names a service.
 pub(super) fn is_service(object: &str) -> bool {
     object.split('.').nth(2) == Some("services")

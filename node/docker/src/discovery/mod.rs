@@ -25,6 +25,6 @@ mod view;
 pub use container::{Attachment, Container, Description, Placement};
 pub use departures::{Departures, Forward};
 pub use filters::Filters;
-pub(crate) use labels::wanted_proxy;
+pub(crate) use labels::{served_rules, wanted_proxy};
 pub use network::LocalNetwork;
 pub use view::{Conflict, View};

@@ -58,6 +58,8 @@ fn projects_that_belong_to_their_hosts_never_share_a_traefik_service() {
     };
     let named = ("traefik.http.services.web.loadbalancer.server.port", "80");
     assert_eq!(shown([site(1, "b", named), site(2, "c", named)]), "1");
+    let rule = ("traefik.http.routers.wiki.rule", "Host(`wiki`)");
+    assert_eq!(shown([site(1, "b", rule), site(2, "a", rule)]), "1");
     let projects = |all| {
         let view = View::new(all);
         assert_eq!(view.mixed_services().len(), 0);

@@ -120,8 +120,10 @@ fn drop_conflicting(all: &mut Vec<Container>) -> Vec<Conflict> {
         // Prefer containers that set `traefik.enable`, because Traefik may be configured to ignore the others.
         let is_exposed = is_enabled(of) == Some(true);
         // A newer replica has the current labels, but a host's own project must not take a site from an older project.
+        let is_local =
+            it.is_local && (of.host_project.is_none() || Definitions::of(of).routes.is_empty());
         let age = (of.host_project.is_none().then(|| of.created_at()), Reverse(of.created_at()));
-        Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), it.is_local, age))
+        Reverse((of.is_ready(), is_exposed, !it.is_doubtful(), is_local, age))
     });
     let mut defined = BTreeMap::<String, (Options, Container)>::new();
     let mut conflicts = Vec::new();

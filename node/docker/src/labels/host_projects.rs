@@ -58,7 +58,7 @@ pub(crate) fn is_shared(
     let is_own = |it: &&EngineNetwork| {
         let mut owners =
             [COMPOSE_PROJECT, PROJECT_LABEL].into_iter().map(|key| it.spec.labels.get(key));
-        is_named_after(project, &it.spec.name)
+        is_default_network(project, &it.spec.name)
             || owners.any(|it| it.is_some_and(|it| it == project))
     };
     containers.iter().any(|container| {
@@ -68,9 +68,9 @@ pub(crate) fn is_shared(
     })
 }
 
-/// Whether a network has a name that Compose would give to a network of the project.
-pub(crate) fn is_named_after(project: &str, network: &str) -> bool {
-    network.strip_prefix(project).is_some_and(|rest| rest.starts_with('_'))
+/// Whether a network has the name of the project's default network, whoever has created it.
+pub(crate) fn is_default_network(project: &str, network: &str) -> bool {
+    network.strip_prefix(project) == Some("_default")
 }
 
 #[cfg(test)]
@@ -90,14 +90,15 @@ mod tests {
 
     #[test]
     fn a_project_is_shared_if_any_container_is_on_its_own_network_or_declares_replicas() {
-        let networks = [("proxy", "traefik"), ("backend", "shop"), ("shop_default", "")].map(
-            |(name, owner)| {
-                from_value(json!({ "Name": name, "Labels": { COMPOSE_PROJECT: owner } })).unwrap()
-            },
-        );
+        let networks =
+            [("proxy", "traefik"), ("shop_proxy", ""), ("backend", "shop"), ("shop_default", "")]
+                .map(|(name, owner)| {
+                    from_value(json!({ "Name": name, "Labels": { COMPOSE_PROJECT: owner } }))
+                        .unwrap()
+                });
         for (network, label, expected) in [
             ("proxy", ("", ""), false),
-            ("shop_bridge", ("", ""), false),
+            ("shop_proxy", ("", ""), false),
             ("backend", ("", ""), true),
             ("shop_default", ("", ""), true),
             ("proxy", ("netnode.replicated", "true"), true),

@@ -26,6 +26,17 @@ pub(crate) struct Data {
     has_host_path: bool,
 }
 
+/// The role of a container on a cluster network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DataRole {
+    /// A path in the container, if the container has run and has data.
+    pub(crate) data_path: Option<String>,
+    /// The names that the container keeps, if it is a running copy.
+    pub(crate) kept_names: Option<BTreeSet<String>>,
+    /// The project's name in the cluster, if the project belongs to this host.
+    pub(crate) host_project: Option<String>,
+}
+
 impl Data {
     /// Returns `None` if the mounts hold no data.
     pub(crate) async fn of(engine: &Engine, mounts: &[Mount]) -> Result<Option<Self>> {

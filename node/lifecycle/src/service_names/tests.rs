@@ -266,6 +266,10 @@ fn promote_takes_over_a_hosts_own_project_only_for_a_successor_with_its_name() {
     let promote = |rows: &[_]| run(&mut projects(rows), Command::Promote);
     assert!(matches!(promote(&[]), Err(Refusal::NotHeld(_))));
     assert!(matches!(promote(&[("b", of("shop-b"))]), Err(Refusal::OfOtherHost { .. })));
+    let both = [("a", of("shop-a")), ("b", db(1, true))];
+    assert!(matches!(promote(&both), Err(Refusal::OfOtherHost { .. })));
+    let exposed = Instance { entrances: ["80".into()].into(), ..of("shop-b") };
+    assert_eq!(promote(&[("b", exposed)]).unwrap().unwrap().cluster_project(), "shop-a");
     assert!(promote(&[("lost", of("shop-a"))]).unwrap().unwrap().is_promoted());
 }
 

@@ -5,10 +5,11 @@
 //! backends may exist before the row does. In a conflict, the older service wins on every node. The other
 //! service reports the conflict and keeps its remaining claims.
 
-use alloc::{sync::Arc, vec::Vec};
+use alloc::{string::String, sync::Arc, vec::Vec};
 use core::{fmt, net::IpAddr};
 
 use netdb_gossip_core::identity::Name;
+use netnode_values::DOCKER_LABEL;
 
 pub use crate::tables::conflicts::FindError;
 use crate::{
@@ -16,6 +17,9 @@ use crate::{
     records::{Backend, NetworkId, Protocol, PublishMode, PublishedPort, ServiceId, ServiceRecord},
     tables::conflicts::{self, Claims, find_id, lower_case},
 };
+
+/// The label in which the Docker plugin stores `SERVICE` for a service that is named `SERVICE.NETWORK`.
+const FULL_NAME_LABEL: &str = "netnode.service";
 
 /// A resource that only one service can hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,12 +210,18 @@ impl Services {
         let mut all = self.iter().filter(|(_, Listed { record, .. })| {
             let name = record.name.as_str();
             name.strip_prefix(text).is_some_and(|host| host.starts_with('-'))
-                && crate::host::dns::full_name(record) == name
+                && full_name(record) == name
                 && text.contains('_')
                 && netnode_values::names::aliases(&record.labels).any(|it| it == text)
         });
         all.next().filter(|_| all.next().is_none()).map(|(id, _)| id)
     }
+}
+
+/// The name that leads to a service of the Docker plugin on each of its containers' networks.
+pub(crate) fn full_name(service: &ServiceRecord) -> &str {
+    let stored = service.labels.get(DOCKER_LABEL).and(service.labels.get(FULL_NAME_LABEL));
+    stored.map_or(service.name.as_str(), String::as_str)
 }
 
 fn claims(record: &ServiceRecord) -> Vec<Claim> {

@@ -2,7 +2,7 @@
 
 use netdb::{NetDb, Stopped};
 use netnode_api::{
-    compose::{Instance, InstanceKind, OnHost, SERVICE_LABEL, VOLUMES_LABEL, shell_word},
+    compose::{Instance, InstanceKind, OnHost, Projects, SERVICE_LABEL, VOLUMES_LABEL, shell_word},
     doctor::{Cause, Finding},
 };
 
@@ -28,7 +28,7 @@ pub(super) async fn copies(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
         InstanceKind::Data => describe_split(first, &later.host),
         InstanceKind::Label => describe_label(later, first, "They share its requests"),
     });
-    let mut found: Vec<_> = hidden.chain(undecided).collect();
+    let mut found: Vec<_> = hidden.chain(undecided).chain(of_former_hosts(&all)).collect();
     let (usages, members) = (usages(db, None).await?, db.members().await?);
     for own in all.instances.iter().filter(|it| it.is_self && !it.record.is_removed) {
         let nodes = usages.unrecorded_hosts(&all, &own.record);
@@ -47,15 +47,35 @@ pub(super) async fn copies(db: &NetDb) -> Result<Vec<Finding>, Stopped> {
     Ok(found)
 }
 
+/// Describes the services of this host's projects that can't start anywhere, because a former host holds them.
+fn of_former_hosts(all: &Projects) -> impl Iterator<Item = String> {
+    let is_needed = |it: &&Row| {
+        let Instance { project, service, networks, .. } = &it.record;
+        let own = all.own(project).filter(|own| !own.networks.is_disjoint(networks));
+        own.is_some_and(|own| own.services.contains_key(service))
+    };
+    let lost = all.instances.iter().filter(|it| it.is_lost && all.is_only_holder(it));
+    lost.filter(is_needed).map(|it| {
+        format!(
+            "{} is down, because its data is on the former host {}. Restore the data on another host, and run `{}` \
+             there before you start the service",
+            it.record.shown_service(),
+            it.host,
+            it.record.command("promote"),
+        )
+    })
+}
+
 /// Describes a service whose names lead to separate data, because it ran on both hosts before the upgrade.
 fn describe_split(first: &Row, other: &str) -> String {
-    let of = &first.record;
+    let (of, mut hosts) = (&first.record, [&*first.host, other]);
+    hosts.sort_unstable();
     format!(
-        "{} has a separate writable volume on each of the hosts {}, {other}, so clients see different data depending on \
+        "{} has a separate writable volume on each of the hosts {}, so clients see different data depending on \
          which host responds. Run `{}` on the host that has the data that you want. If each host should have its own \
          data, run `{}`, or add the label `{VOLUMES_LABEL}: per-host`. If the containers only read the mount, add `:ro`",
         of.shown_service(),
-        first.host,
+        hosts.join(", "),
         of.command("promote"),
         of.command("allow-copies"),
     )
@@ -110,12 +130,35 @@ fn describe(copy: &Row, first: &Row) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use netnode_api::compose::Participation;
+
     use super::*;
 
     fn on(host: &str, rank: i64, name: &str) -> OnHost<Instance> {
         let (project, service, names) = ("shop".into(), "db".into(), Some([name.into()].into()));
         let record = Instance { project, service, rank, names, ..Instance::default() };
         OnHost { host: host.into(), record, ..OnHost::default() }
+    }
+
+    #[test]
+    fn a_former_host_that_holds_a_service_of_this_hosts_project_is_a_fault() {
+        let networks = BTreeSet::from(["net".to_owned()]);
+        let mut holder = on("b", 5, "db");
+        holder.record.networks.clone_from(&networks);
+        let services = [("db".into(), "postgres".into())].into();
+        let record =
+            Participation { project: "shop".into(), services, networks, ..Default::default() };
+        let mut all = Projects::default();
+        all.participants.push(OnHost { is_self: true, record, ..OnHost::default() });
+        all.instances.push(holder);
+        assert_eq!(of_former_hosts(&all).count(), 0);
+        all.instances[0].is_lost = true;
+        let found = of_former_hosts(&all).next().unwrap();
+        assert!(found.contains("former host b") && found.contains("promote db"), "{found}");
+        all.participants.clear();
+        assert_eq!(of_former_hosts(&all).count(), 0);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! Stacks from one template share names such as `db` and work well, so a shared name is a fault only if it fails for a
 //! container that has used it, or if recreating a container would move it to other data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use netdb::Stopped;
 use netnode_api::{
@@ -28,7 +28,14 @@ pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> 
     if !conflicts.is_empty() {
         // A service that has not run since the upgrade has no label for its data.
         let projects = projects::read(&context.db).await?;
-        all.extend(conflicts.iter().filter_map(|it| {
+        // Two services often share several names, which needs one note unless a container has used the name.
+        let mut seen = BTreeSet::new();
+        let is_new = |it: &&Conflict| {
+            let services =
+                Vec::from_iter(it.contest.contenders.iter().map(|it| it.service.clone()));
+            seen.insert(services) || !it.askers.is_empty()
+        };
+        all.extend(conflicts.iter().filter(is_new).filter_map(|it| {
             let network = it.network.to_string();
             let on_network =
                 projects.instances.iter().filter(|it| it.record.networks.contains(&network));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use netdb::NodeId;
-use netnode_api::why::Step;
+use netnode_api::{compose::host_project, why::Step};
 use netnode_docker::{FoundContainer, listed_as};
 use netnode_plan::host::dns::project_of;
 
@@ -39,6 +39,12 @@ pub(super) async fn explain(checks: &Checks<'_>, name: &str) -> Option<Elsewhere
     let Checks { cluster, source, .. } = checks;
     let is_own = |of: Option<&str>| of.is_some() && of == source.project();
     let mut all = matches(cluster, name);
+    // The services of a project that belongs to this host have the project's name in the cluster.
+    let in_cluster =
+        source.project().map(|it| host_project(it, cluster.context.db.name().as_str()));
+    for it in all.iter_mut().filter(|it| it.project == in_cluster) {
+        it.project = source.project().map(str::to_owned);
+    }
     all.sort_by_key(|it| (!is_own(it.project.as_deref()), !is_on_namesake(checks, &it.network)));
     // The project's container may be on one of Docker's own networks, or may never have been started.
     let mut in_docker = None;

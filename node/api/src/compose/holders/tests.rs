@@ -138,6 +138,22 @@ fn a_copy_stays_a_copy_on_a_network_that_was_created_again() {
 }
 
 #[test]
+fn the_data_of_separate_projects_competes_behind_one_service_port_or_site() {
+    let of = |host: &str| Instance { host_project: Some(format!("shop-{host}")), ..db("n", 1) };
+    let named = |it| Instance { service_name: Some("pg".into()), ..it };
+    let exposed = |it, port: &str| Instance { entrances: [port.into()].into(), ..it };
+    let plain = Instance { project: String::new(), service: "pg".into(), ..db("n", 1) };
+    for (first, second, is_hidden) in [
+        (named(of("a")), named(of("b")), true),
+        (named(of("a")), named(plain), true),
+        (exposed(of("a"), "80"), exposed(of("b"), "80"), true),
+        (exposed(of("a"), "80"), exposed(of("b"), "81"), false),
+    ] {
+        assert_eq!(is_copy(&projects(&[("a", first)]), &second), is_hidden, "{second:?}");
+    }
+}
+
+#[test]
 fn a_project_that_belongs_to_its_host_competes_only_for_the_value_of_a_label() {
     for (kind, is_hidden) in [(InstanceKind::Data, false), (InstanceKind::Label, true)] {
         let of = |host| Instance { kind, host_project: Some(format!("shop-{host}")), ..db("n", 1) };

@@ -58,7 +58,10 @@ pub(super) async fn run(
         }
     }
     let service = &held.service;
-    Ok(format!("The names of service {service} lead to {hosts}. Open connections are not moved."))
+    Ok(format!(
+        "The names of service {service} now lead to {hosts}. If it isn't running here, start it. Open connections are \
+         not moved."
+    ))
 }
 
 /// Reads the project's file, unless `-p` names the project.

@@ -4,26 +4,29 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `start` | admits or refuses a starting container |
+//! | `entrances` | finds the ports and proxy rules for which separate projects compete |
 //! | `recorder` | keeps this host's rows up to date |
 //! | `upgrade` | remembers what ran before the rule applied, and reads the rows of hosts with release 0.5.0 |
 
+mod entrances;
 mod recorder;
 mod start;
 mod upgrade;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
-    time::{SystemTime, UNIX_EPOCH},
+    sync::{Mutex, atomic::AtomicBool},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use netnode_api::compose::{
     Instance, InstanceKey, InstanceKind, InstanceOrigin, Projects, allows_several_hosts,
 };
 use netnode_runtime::lock;
-use tokio::time::Instant;
+use tokio::{sync::OnceCell, time::Instant};
 
-pub(crate) use self::recorder::{Held, Recorder};
+use self::entrances::entrances;
+pub(crate) use self::recorder::Recorder;
 use super::data::Data;
 use crate::{
     engine::{Container, ContainerSummary, Mount},
@@ -39,6 +42,9 @@ use crate::{
 
 /// The maximum number of a container's names that are recorded. With more names, a copy withholds all of its own.
 const MAX_NAMES: usize = 32;
+/// How long after its start the plugin waits for the first sync before it writes a row. An earlier write could be based on
+/// a restored backup, and would replace this host's later row.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How the names of a copy are divided. All names are in lower case.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +55,12 @@ pub(crate) struct CopyNames {
 }
 
 /// The state that starting containers share with the [`Recorder`].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Holders {
+    started_at: Instant,
+    has_inherited: OnceCell<()>,
+    /// Whether a review has written this host's rows since the start.
+    has_caught_up: AtomicBool,
     /// The data of the containers on cluster networks, by container ID. A container's mounts never change.
     data: Mutex<BTreeMap<String, Option<Data>>>,
     /// The services of the containers that have been admitted lately, by endpoint key.
@@ -99,6 +109,17 @@ impl<'a> Facts<'a> {
 }
 
 impl Holders {
+    pub(crate) fn new() -> Self {
+        Self {
+            started_at: Instant::now(),
+            has_inherited: OnceCell::new(),
+            has_caught_up: AtomicBool::new(false),
+            data: Mutex::default(),
+            admitted: Mutex::default(),
+            writing: tokio::sync::Mutex::default(),
+        }
+    }
+
     /// Whether a container is known to have data.
     pub(crate) fn has_data(&self, container: &str) -> bool {
         lock(&self.data).get(container).is_some_and(Option::is_some)
@@ -154,6 +175,7 @@ impl Holders {
             service,
             is_lasting: has_successor && data.is_lasting(),
             volumes: data.volumes(),
+            entrances: common.host_project.iter().flat_map(|_| entrances(labels)).collect(),
             ..common.clone()
         });
         let label = facts.label().filter(|_| is_in_compose && !names::is_replicated(labels));

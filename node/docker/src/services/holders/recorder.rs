@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -10,25 +11,17 @@ use netnode_lifecycle::service_names::{self, Activity, DataContainer, Host, Writ
 use netnode_runtime::lock;
 use tokio::sync::mpsc;
 
-use super::{Facts, Holders, all_names, names_of_copy, now_us, set_names, upgrade};
+use super::{Facts, Holders, SYNC_TIMEOUT, all_names, names_of_copy, now_us, set_names, upgrade};
 use crate::{
     engine::ContainerSummary,
     env::Env,
     error::{Result, if_found},
+    services::data::DataRole,
+    tables,
 };
 
 /// An admission ends after this time, in case Docker has crashed during the start.
 const ADMISSION_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// The role of a container on a cluster network.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Held {
-    /// A path in the container, if the container has run and has data.
-    pub(crate) data_path: Option<String>,
-    /// The names that the container keeps, if it is a running copy.
-    pub(crate) kept_names: Option<BTreeSet<String>>,
-    host_project: Option<String>,
-}
 
 /// A container that holds something, or could.
 struct Described<'a> {
@@ -43,7 +36,7 @@ pub(crate) struct Recorder<'a> {
     /// By container ID, the name and the endpoint IDs of a running container, and the names that it had with them.
     names: BTreeMap<String, (Vec<String>, BTreeSet<String>)>,
     /// The roles at the last update, by container ID. Containers without a special role are omitted.
-    roles: BTreeMap<String, Held>,
+    roles: BTreeMap<String, DataRole>,
     /// Receives the IDs of the containers that must be synced again.
     outdated: mpsc::Sender<String>,
 }
@@ -58,7 +51,7 @@ impl<'a> Recorder<'a> {
         &mut self,
         env: &Env,
         containers: &[ContainerSummary],
-    ) -> Result<&BTreeMap<String, Held>> {
+    ) -> Result<&BTreeMap<String, DataRole>> {
         self.holders.inherit(env).await?;
         let ids: BTreeSet<_> = containers.iter().map(|it| &it.id).collect();
         self.names.retain(|id, _| ids.contains(id));
@@ -69,7 +62,7 @@ impl<'a> Recorder<'a> {
         for Described { container, instances, data_path } in described {
             let is_recorded =
                 instances.first().is_some_and(|it| projects.own_instance(it).is_some());
-            let role = Held {
+            let role = DataRole {
                 data_path: data_path.filter(|_| is_recorded && !container.is_new()),
                 kept_names: container
                     .is_running()
@@ -78,7 +71,7 @@ impl<'a> Recorder<'a> {
                 host_project: host_projects.name_of(&container.labels),
             };
             if container.is_running()
-                && *self.roles.get(&container.id).unwrap_or(&Held::default()) != role
+                && *self.roles.get(&container.id).unwrap_or(&DataRole::default()) != role
             {
                 // The receiver ends only together with this task.
                 let _ = self.outdated.send(container.id.clone()).await;
@@ -133,7 +126,13 @@ impl<'a> Recorder<'a> {
     /// Returns the rows as they were before the writes. Each write causes another review.
     async fn write_rows(&self, env: &Env, described: &[Described<'_>]) -> Result<Projects> {
         let _writing = self.holders.writing.lock().await;
+        // Ask first. Otherwise the first sync could end after the rows were read.
+        let may_write = self.may_write(env).await?;
         let projects = env.node.projects().await?;
+        if !may_write {
+            env.containers_changed.notify_one();
+            return Ok(projects);
+        }
         let mut host = Host { id: env.local_node().await?.id.clone(), ..Host::default() };
         let mut without_data = BTreeSet::new();
         for Described { container, instances, data_path } in described {
@@ -171,6 +170,15 @@ impl<'a> Recorder<'a> {
             }
         }
         Ok(projects)
+    }
+
+    async fn may_write(&self, env: &Env) -> Result<bool> {
+        let Holders { has_caught_up, started_at, .. } = self.holders;
+        let may_write = has_caught_up.load(Ordering::Relaxed)
+            || started_at.elapsed() >= SYNC_TIMEOUT
+            || tables::is_synced(env).await?;
+        has_caught_up.store(may_write, Ordering::Relaxed);
+        Ok(may_write)
     }
 
     /// The services that have been admitted, and are not listed as running yet.

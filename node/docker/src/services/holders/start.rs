@@ -1,27 +1,26 @@
 //! Admits or refuses a container that joins a cluster network.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use netnode_api::compose::{Instance, InstanceKind, OnHost, Placement, Projects, VOLUMES_LABEL};
 use netnode_lifecycle::service_names;
 use netnode_runtime::{lock, timers::Retry};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::{Facts, Holders, names_of_copy, now_us, upgrade};
+use super::{Facts, Holders, SYNC_TIMEOUT, names_of_copy, now_us, upgrade};
 use crate::{
     engine::ContainerSummary,
     env::Env,
     error::Result,
     labels::{
-        host_projects::{is_named_after, is_shared},
+        host_projects::{is_default_network, is_shared},
         names::{REPLICATED_LABEL, SERVICE_LABEL, compose_project},
     },
     services::data::Data,
-    tables,
 };
 
-/// How long a service's first container waits for the other hosts' rows after a boot. Docker gives up after 30 s.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after the plugin's start a container waits for the first review. Docker gives up after 30 s.
+const CATCH_UP_TIMEOUT: Duration = SYNC_TIMEOUT.saturating_add(Duration::from_secs(3));
 /// How long a container waits for the holder to release its service. The holder's review can take a second to notice
 /// `docker compose down --volumes`.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -49,7 +48,12 @@ impl Holders {
         if container.is_restarting() {
             return Ok(names_of_copy(&env.node.projects().await?, &instances).is_some());
         }
-        wait_for_sync(env, &instances).await?;
+        while !instances.is_empty()
+            && !self.has_caught_up.load(Ordering::Relaxed)
+            && self.started_at.elapsed() < CATCH_UP_TIMEOUT
+        {
+            sleep(POLL_INTERVAL).await;
+        }
         let (mut retry, mut refusal) = (Retry::every(POLL_INTERVAL).within(RELEASE_TIMEOUT), None);
         while retry.next().await {
             let _writing = self.writing.lock().await;
@@ -92,8 +96,8 @@ impl Holders {
 async fn identify_project(env: &Env, facts: &Facts<'_>) -> Result<()> {
     let Some(project) = compose_project(facts.labels) else { return Ok(()) };
     let is_shared = env.state.is_inherited(|all| all.projects.contains(project))
-        || facts.networks.values().any(|network| is_named_after(project, network))
-        || env.node.projects().await?.own(project).is_some()
+        || facts.networks.values().any(|network| is_default_network(project, network))
+        || takes_part(&env.node.projects().await?, project)
         || {
             let mut networks = env.engine.networks().await?;
             networks.retain(|it| it.driver == env.driver);
@@ -113,17 +117,11 @@ async fn identify_project(env: &Env, facts: &Facts<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Waits until this host has the rows of the hosts that it can reach, if a service has no row here yet.
-async fn wait_for_sync(env: &Env, instances: &[Instance]) -> Result<()> {
-    if instances.is_empty() || tables::is_synced(env).await? {
-        return Ok(());
-    }
-    let projects = env.node.projects().await?;
-    if instances.iter().any(|it| projects.own_instance(it).is_none()) {
-        let mut retry = Retry::every(POLL_INTERVAL).within(SYNC_TIMEOUT);
-        while retry.next().await && !tables::is_synced(env).await? {}
-    }
-    Ok(())
+/// Whether the user has run `netdbctl compose` for a project on this host, or has promoted a shared project's service here.
+fn takes_part(projects: &Projects, project: &str) -> bool {
+    let mut own = projects.instances.iter().filter(|it| it.is_self).map(|it| &it.record);
+    projects.own(project).is_some()
+        || own.any(|it| it.project == project && it.host_project.is_none())
 }
 
 /// Returns the rows to store, or the reason why the container must not start.
@@ -175,7 +173,15 @@ pub(super) fn placed_elsewhere<'a>(
 
 fn data_refusal(local: &Instance, holder: &OnHost<Instance>, data: Option<&Data>) -> String {
     let paths = data.iter().flat_map(|it| &it.destinations).map(String::as_str);
-    let (apart, rename) = if local.project.is_empty() {
+    // Without the project's file, the command finds another project's service only by the label's value.
+    let name = local.service_name.as_ref().filter(|it| {
+        holder.record.service_name.as_ref() == Some(it)
+            && holder.record.cluster_project() != local.cluster_project()
+    });
+    let named = Instance { service: name.unwrap_or(&local.service).clone(), ..local.clone() };
+    let (apart, rename) = if name.is_some() {
+        ("", "the services are unrelated, choose another value for the label netnode.service")
+    } else if local.project.is_empty() {
         ("", "the containers are unrelated, give this one another name")
     } else {
         (
@@ -187,10 +193,10 @@ fn data_refusal(local: &Instance, holder: &OnHost<Instance>, data: Option<&Data>
         "{} already has its data on {}, and this container would keep separate data in {}. {apart}To move it to this \
          host, copy the data, and run `{}` here. If the container only reads that mount, add `:ro`. If each host should \
          have its own data, add the label `{VOLUMES_LABEL}: per-host`. If {rename}",
-        local.shown_service(),
+        holder.record.shown_service(),
         holder.shown_host(),
         Vec::from_iter(paths).join(", "),
-        local.command("promote"),
+        named.command("promote"),
     )
 }
 

@@ -6,30 +6,35 @@ use netnode_api::{
 };
 
 use super::{Facts, Holders, start::placed_elsewhere};
-use crate::{
-    env::Env, error::Result, labels::names::compose_project, services::usage_table,
-    state::Inherited,
-};
+use crate::{env::Env, error::Result, labels::names::compose_project, services::usage_table};
 
 impl Holders {
-    /// Records what has run on this host, when Docker first answers after the upgrade.
+    /// Records what an earlier release has run on this host, when Docker first answers after netnode's start.
     pub(super) async fn inherit(&self, env: &Env) -> Result<()> {
-        if env.state.is_inherited(|_| true) {
-            return Ok(());
-        }
-        let _writing = self.writing.lock().await;
-        if env.state.is_inherited(|_| true) {
-            return Ok(());
-        }
+        self.has_inherited.get_or_try_init(|| self.record_inherited(env)).await.copied()
+    }
+
+    async fn record_inherited(&self, env: &Env) -> Result<()> {
         let (containers, projects) = (env.engine.containers().await?, env.node.projects().await?);
-        let mut found = Inherited::default();
+        let (usages, own) = (usage_table::usages(env, "").await?, &env.local_node().await?.id);
+        let known = env.state.snapshot().inherited;
+        let is_first_upgrade = known.is_none();
+        let mut found = known.unwrap_or_default();
         for container in containers.iter().filter(|it| !it.is_new()) {
             let facts = Facts::listed(env, container);
             if facts.networks.is_empty() {
                 continue;
             }
+            let mut instances = self.describe(env, &facts).await?.1;
+            // After a rollback, release 0.5.0 deletes the rows that it has no use for, and may leave the state file alone.
+            instances.retain(|it| {
+                is_first_upgrade || usages.unrecorded_hosts(&projects, it).contains(&**own)
+            });
+            found.holders.extend(instances.iter().map(Instance::key));
+            if !is_first_upgrade {
+                continue;
+            }
             found.projects.extend(compose_project(facts.labels).cloned());
-            found.holders.extend(self.describe(env, &facts).await?.1.iter().map(Instance::key));
             if let Some((_, project, service)) = facts.key()
                 && !placed_elsewhere(env, &projects, &facts, (&project, &service)).is_empty()
             {

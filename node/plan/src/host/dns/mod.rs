@@ -39,7 +39,6 @@ pub use netnode_values::Verdict;
 pub use order::lookup_order;
 pub use search::{SearchList, Searches};
 pub use shadowed::{Shadowed, shadowed};
-pub(crate) use shared_names::full_name;
 pub use shared_names::{Client, Owner, TASKS_PREFIX, project_of};
 pub use view::{Answer, Seat, View};
 pub use zone::{OwnerStatus, Part, Zone};

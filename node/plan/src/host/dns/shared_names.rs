@@ -20,12 +20,11 @@ use netnode_values::{
 use crate::{
     records::{ServiceId, ServiceRecord},
     small_map::SmallMap,
+    tables::services::full_name,
 };
 
 /// Prefix of the name that resolves to the backends of a service, as in Docker's swarm mode.
 pub const TASKS_PREFIX: &str = "tasks.";
-/// The label in which the Docker plugin stores `SERVICE` for a service that is named `SERVICE.NETWORK`.
-const FULL_NAME_LABEL: &str = "netnode.service";
 
 /// The sandbox that looks up a name.
 #[derive(Clone, Copy, Debug, Default)]
@@ -89,12 +88,6 @@ impl Claimant {
 /// The Compose project of a service that the Docker plugin has created.
 pub fn project_of(service: &ServiceRecord) -> Option<&str> {
     service.labels.get(DOCKER_LABEL).and(compose_project(full_name(service), &service.labels))
-}
-
-/// The name that leads to a service of the Docker plugin on each of its containers' networks.
-pub(crate) fn full_name(service: &ServiceRecord) -> &str {
-    let stored = service.labels.get(DOCKER_LABEL).and(service.labels.get(FULL_NAME_LABEL));
-    stored.map_or(service.name.as_str(), String::as_str)
 }
 
 /// Sorts the services with a name before all other claims, and older services first.
