@@ -288,6 +288,9 @@ fn node_response(path: &str) -> Option<Value> {
             "warnings": [], "keys": { "keys": [], "rotation": { "step": "idle" }, "live": 1 },
         }));
     }
+    if path == paths::PROJECTS {
+        return Some(json!(netnode_api::compose::Projects::default()));
+    }
     path.ends_with("e1").then(|| json!(Endpoint { network: "n1".into(), ..Endpoint::default() }))
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn check_none_is_needed(db: &NetDb) -> Result<(), ApiError> {
     let Some(first) = needed.first() else { return Ok(()) };
     let message = format!(
         "this host has the data of {}, which other hosts use, so it has not left",
-        Vec::from_iter(needed.iter().map(|it| it.shown_service())).join(", ")
+        needed.iter().map(|it| it.shown_service()).collect::<Vec<_>>().join(", ")
     );
     let hint = format!(
         "copy the data to another host, and run `{}` there. To leave anyway, pass --force; another host can then start \

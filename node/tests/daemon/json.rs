@@ -36,6 +36,9 @@ const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "de
 const COMPOSE: [&str; 5] =
     ["compose", "compose allow-copies", "compose place", "compose promote", "compose undo"];
 
+/// Commands that need a state directory from another machine: the data plane's test `wireguard::cloned` runs them.
+const COPIED_STATE: [&str; 2] = ["node confirm clone", "node confirm restored"];
+
 /// An example invocation of each `netdbctl` command, ordered so that each can succeed after the previous ones.
 const COMMAND_LINES: [&str; 69] = [
     "status",
@@ -156,6 +159,7 @@ fn every_command_supports_json_output() {
         &LONG_RUNNING_COMMANDS,
         &WIREGUARD,
         &COMPOSE,
+        &COPIED_STATE,
     ]
     .concat();
     all.retain(|command| !elsewhere.contains(&&**command));

@@ -63,7 +63,10 @@ fn projects_that_belong_to_their_hosts_never_share_a_traefik_service() {
     let projects = |all| {
         let view = View::new(all);
         assert_eq!(view.mixed_services().len(), 0);
-        Vec::from_iter(view.containers.values().map(|it| it.description.labels[PROJECT].clone()))
+        view.containers
+            .values()
+            .map(|it| it.description.labels[PROJECT].clone())
+            .collect::<Vec<_>>()
     };
     let wiki = site(1, "b", ("traefik.http.routers.wiki.rule", "Host(`wiki`)"));
     let photos = site(2, "c", ("traefik.http.routers.photos.rule", "Host(`photos`)"));

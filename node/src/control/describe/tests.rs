@@ -33,6 +33,8 @@ fn every_table_that_netnode_opens_has_a_decoder() {
     let crates = ["src", "api/src", "cni/src", "docker/src", "lifecycle/src", "plan/src"];
     let source = crates.map(|it| sources(&root.join(it))).concat().concat();
     let mut opened = BTreeSet::from(Kind::ALL.map(Kind::table));
+    // The kind of an instance selects its table.
+    opened.insert(Instance::LABEL_TABLE);
     for (call, position) in CALLS {
         for rest in source.split(call).skip(1) {
             let argument = rest.split([',', ')']).nth(position).unwrap().trim();

@@ -32,7 +32,7 @@ pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> 
         let mut seen = BTreeSet::new();
         let is_new = |it: &&Conflict| {
             let services =
-                Vec::from_iter(it.contest.contenders.iter().map(|it| it.service.clone()));
+                it.contest.contenders.iter().map(|it| it.service.clone()).collect::<Vec<_>>();
             seen.insert(services) || !it.askers.is_empty()
         };
         all.extend(conflicts.iter().filter(is_new).filter_map(|it| {

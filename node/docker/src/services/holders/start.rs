@@ -195,7 +195,7 @@ fn data_refusal(local: &Instance, holder: &OnHost<Instance>, data: Option<&Data>
          have its own data, add the label `{VOLUMES_LABEL}: per-host`. If {rename}",
         holder.record.shown_service(),
         holder.shown_host(),
-        Vec::from_iter(paths).join(", "),
+        paths.collect::<Vec<_>>().join(", "),
         named.command("promote"),
     )
 }

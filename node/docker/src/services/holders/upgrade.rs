@@ -16,9 +16,11 @@ impl Holders {
 
     async fn record_inherited(&self, env: &Env) -> Result<()> {
         let (containers, projects) = (env.engine.containers().await?, env.node.projects().await?);
-        let (usages, own) = (usage_table::usages(env, "").await?, &env.local_node().await?.id);
         let known = env.state.snapshot().inherited;
         let is_first_upgrade = known.is_none();
+        let own = &env.local_node().await?.id;
+        let usages =
+            if is_first_upgrade { None } else { Some(usage_table::usages(env, "").await?) };
         let mut found = known.unwrap_or_default();
         for container in containers.iter().filter(|it| !it.is_new()) {
             let facts = Facts::listed(env, container);
@@ -27,9 +29,9 @@ impl Holders {
             }
             let mut instances = self.describe(env, &facts).await?.1;
             // After a rollback, release 0.5.0 deletes the rows that it has no use for, and may leave the state file alone.
-            instances.retain(|it| {
-                is_first_upgrade || usages.unrecorded_hosts(&projects, it).contains(&**own)
-            });
+            if let Some(usages) = &usages {
+                instances.retain(|it| usages.unrecorded_hosts(&projects, it).contains(&**own));
+            }
             found.holders.extend(instances.iter().map(Instance::key));
             if !is_first_upgrade {
                 continue;
