@@ -52,7 +52,7 @@ enum Command {
     Test(lanes::Options),
     /// Run the tests whose names contain FILTER, with an incremental build of only their targets
     One(lanes::one::Options),
-    /// Fuzz the code that handles untrusted input; needs the nightly compiler
+    /// Fuzz the code that handles untrusted input
     Fuzz(fuzz::Options),
     /// List the public items of the library, as docs/api.txt does
     Api,

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// The version of cargo-deny that `deny.toml` is written for.
-const CARGO_DENY: &str = "0.20.2";
+const CARGO_DENY: &str = "0.22.3";
 /// The version of cargo-nextest to install if none is present. `tests/nextest.toml` names the oldest version that
 /// works.
 const CARGO_NEXTEST: &str = "0.9.143";
@@ -221,28 +221,6 @@ fn subcommand(shell: &Shell, name: &str, version: &str, options: &[&str]) -> Res
     // Build the tool without optimisation, which halves its build time. The tool only runs for seconds.
     let mut install = cargo(["install", "--locked", "--debug", &format!("cargo-{name}@{version}")]);
     shell.run(install.args(options))
-}
-
-/// A command of the nightly toolchain, whichever toolchain runs us.
-pub(crate) fn nightly(words: &[&str]) -> Command {
-    let mut command = Command::new("rustup");
-    command.args(["run", "nightly"]).args(words);
-    for ours in ["CARGO", "RUSTC", "RUSTDOC", "RUSTUP_TOOLCHAIN"] {
-        command.env_remove(ours);
-    }
-    command
-}
-
-/// The host platform of the nightly compiler. Users have to install the toolchain themselves.
-pub(crate) fn nightly_host() -> Result<String> {
-    let text = said(&mut nightly(&["rustc", "--version", "--verbose"])).unwrap_or_default();
-    match text.lines().find_map(|line| line.strip_prefix("host: ")) {
-        Some(host) => Ok(host.to_owned()),
-        None => bail!(
-            "this needs the nightly compiler, and rustup has none: \
-             `rustup toolchain install nightly --profile minimal`"
-        ),
-    }
 }
 
 /// Checks for a C++ compiler, because libFuzzer is built from source.

@@ -150,10 +150,9 @@ impl Storage {
         }
         let map_redb_error = |error| map_redb_error(path, error);
         let file = create_private(part).map_err(|error| fail(&error))?;
-        let backend = FileBackend::new(file).map_err(|error| map_redb_error(error.into()))?;
         let database = Builder::new()
             .set_cache_size(CACHE_BYTES)
-            .create_with_backend(backend)
+            .create_with_backend(FileBackend::new(file))
             .map_err(|error| map_redb_error(error.into()))?;
         let batch = ops.into_iter().map(|op| (op.key, op.value)).collect();
         let shell: [(&str, &[u8]); 2] =

@@ -18,7 +18,7 @@ use clap::Args;
 use super::{Lane, Size, Verdict, inputs, refuse_unknown};
 use crate::{
     parallel,
-    shell::{Shell, cargo, root, target_dir},
+    shell::{Shell, cargo, output, root, target_dir},
     tools,
 };
 use report::Row;
@@ -178,18 +178,20 @@ fn all(shell: &Shell, targets: &[Target], search: &Search) -> Result<Vec<Row>> {
 
 /// Builds the targets for a long search; returns the directory of the programs.
 fn build(shell: &Shell, targets: &[Target]) -> Result<PathBuf> {
-    let host = tools::nightly_host()?;
+    let host = output(Command::new("rustc").arg("--print=host-tuple"))?;
     tools::cpp()?;
     tools::cargo_fuzz(shell)?;
     let directory = target_dir().join("fuzz");
-    let mut build = tools::nightly(&["cargo", "fuzz", "build", "--fuzz-dir", "fuzz", "--release"]);
+    let mut build = cargo(["fuzz", "build", "--fuzz-dir", "fuzz", "--release"]);
+    // The flag for AddressSanitizer is unstable, but the stable toolchain ships its runtime.
+    build.env("RUSTC_BOOTSTRAP", "1");
     build.args(["--features", FEATURE, "--target-dir"]).arg(&directory);
     build.env("RUSTFLAGS", RUSTFLAGS).env("CARGO_PROFILE_RELEASE_LTO", "off");
     if let [target] = targets {
         build.arg(&target.name);
     }
     shell.run(&mut build)?;
-    Ok(directory.join(host).join("release"))
+    Ok(directory.join(host.trim()).join("release"))
 }
 
 /// Builds the targets for a short search: uses the compiler and the dependencies of all other lanes, so

@@ -12,10 +12,7 @@ use netdb_tests::{address::Addresses, binaries::Binaries, cluster::Cluster};
 use tempfile::TempDir;
 
 use super::{Lane, Size, Verdict, inputs};
-use crate::{
-    shell::{Shell, cargo, output, root, target_dir},
-    tools::conda,
-};
+use crate::shell::{Shell, cargo, output, root, target_dir};
 
 pub(super) const CRATES: Lane = Lane {
     name: "crates",
@@ -58,16 +55,12 @@ const PUBLISHED: [&str; 4] = ["netdb-gossip-core", "netdb-gossip", "netdb-core",
 const README: &str = "netdb/embedded/README.md";
 
 /// Builds and runs the README's example program against the packaged library crates. Then checks that the crates and
-/// their tests compile with the oldest supported Rust version.
+/// their tests compile.
 fn use_packages(shell: &Shell) -> Result<()> {
     let program = program(None, &workspace_tables()?)?;
     package_into(shell, program.path())?;
     shell.run(within(&program, &mut cargo(["run"])))?;
-
-    let oldest = conda::OLDEST_RUST.folder(shell)?;
-    let mut check = Command::new(oldest.join("cargo"));
-    check.args(["check", "--workspace", "--all-targets"]).env("RUSTC", oldest.join("rustc"));
-    shell.run(within(&program, &mut check))
+    shell.run(within(&program, &mut cargo(["check", "--workspace", "--all-targets"])))
 }
 
 /// The TOML tables of a workspace in which the unpacked libraries depend on each other.

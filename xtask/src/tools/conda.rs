@@ -15,14 +15,6 @@ pub const PROXIES: Environment = Environment {
     programs: &["caddy", "prometheus", "traefik"],
 };
 
-/// The compiler that matches the `rust-version` of the published libraries.
-pub(crate) const OLDEST_RUST: Environment = Environment {
-    variable: "NETDB_OLDEST_RUST",
-    prefix: "/var/tmp/netdb-rust-1.90",
-    packages: &["rust=1.90"],
-    programs: &["cargo", "rustc"],
-};
-
 /// Kubernetes and Nomad, in the versions that the manual names.
 pub(crate) const ORCHESTRATORS: Environment = Environment {
     variable: engines::ORCHESTRATORS,
@@ -50,8 +42,8 @@ pub(crate) const ORCHESTRATORS: Environment = Environment {
 /// A compiler with the standard library for arm64. Its version must be at least the workspace's `rust-version`.
 pub(crate) const RUST_AARCH64: Environment = Environment {
     variable: "NETDB_RUST_AARCH64",
-    prefix: "/var/tmp/netdb-rust-aarch64",
-    packages: &["rust=1.95", "rust-std-aarch64-unknown-linux-gnu=1.95"],
+    prefix: "/var/tmp/netdb-rust-1.100-aarch64",
+    packages: &["rust=1.100", "rust-std-aarch64-unknown-linux-gnu=1.100"],
     programs: &["rustc"],
 };
 

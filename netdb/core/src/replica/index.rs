@@ -35,12 +35,14 @@ macro_rules! ordered_by {
 
 ordered_by!(
     /// An entry ordered by its row key.
-    ByRow, |e| &e.row
+    ByRow,
+    |e| &e.row
 );
 ordered_by!(
     /// Orders entries by timestamp, earliest first. Used for writes that are quarantined because they are dated in the
     /// future.
-    ByStamp, |e| (e.at, &e.dot)
+    ByStamp,
+    |e| (e.at, &e.dot)
 );
 
 impl Borrow<RowKey> for ByRow {

@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
+use libyaml_safer::{EventData, Parser};
 use netnode_runtime::{lock, tasks::spawn_blocking};
 use nix::fcntl::OFlag;
-use saphyr_parser::{Event, Parser};
 use tokio::time::timeout;
 
 use crate::{
@@ -26,6 +26,8 @@ const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
 /// The maximum number of Compose files to read per project, and the maximum bytes per file.
 const MAX_FILES: usize = 8;
 const MAX_BYTES: u64 = 1 << 20;
+/// The maximum nesting of collections. The parser slows down with every level.
+const MAX_DEPTH: usize = 256;
 /// Reading needs a timeout because the files may be on a network file system.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -97,23 +99,22 @@ struct Collection {
 fn misplaced_labels(text: &str, service: &str) -> BTreeSet<&'static str> {
     let (mut open, mut found) = (Vec::<Collection>::new(), BTreeSet::new());
     let path = ["services", service, "deploy", "labels"].map(Some);
-    for (event, _) in
-        Parser::new_from_str(text.trim_start_matches('\u{feff}')).map_while(Result::ok)
-    {
-        let scalar = match event {
-            Event::MappingStart(..) | Event::SequenceStart(..) => {
-                open.push(Collection {
-                    is_mapping: matches!(event, Event::MappingStart(..)),
-                    key: None,
-                });
+    let (mut parser, mut input) = (Parser::new(), text.as_bytes());
+    parser.set_input_string(&mut input);
+    for event in parser.map_while(Result::ok) {
+        let scalar = match event.data {
+            _ if open.len() > MAX_DEPTH => break,
+            EventData::MappingStart { .. } | EventData::SequenceStart { .. } => {
+                let is_mapping = matches!(event.data, EventData::MappingStart { .. });
+                open.push(Collection { is_mapping, key: None });
                 continue;
             }
-            Event::MappingEnd | Event::SequenceEnd => {
+            EventData::MappingEnd | EventData::SequenceEnd => {
                 open.pop();
                 String::new()
             }
-            Event::Scalar(text, ..) => text.into_owned(),
-            Event::Alias(_) => String::new(),
+            EventData::Scalar { value, .. } => value,
+            EventData::Alias { .. } => String::new(),
             _ => continue,
         };
         let Some((innermost, outer)) = open.split_last_mut() else { continue };
@@ -154,6 +155,18 @@ services:\r
         );
         for other in [file, "", "}{", &"[".repeat(100_000), &"- ".repeat(100_000)] {
             assert!(misplaced_labels(other, "db").is_empty());
+        }
+    }
+
+    #[test]
+    fn deploy_labels_are_found_after_loose_indentation_that_compose_accepts() {
+        for loose in
+            ["command: 'a\n    b'", "command: [\n    a\n    ]", "dns:\n      - 'a\n      b'"]
+        {
+            let file = format!(
+                "services:\n  db:\n    {loose}\n    deploy: {{ labels: [netnode.allow=web] }}\n"
+            );
+            assert!(misplaced_labels(&file, "db").into_iter().eq(["netnode.allow"]), "{file}");
         }
     }
 
