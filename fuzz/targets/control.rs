@@ -132,7 +132,7 @@ fn daemon() -> &'static PathBuf {
             let words = words.chain(["--max-entries", "200"].map(str::to_owned));
             netnode::main(words.chain(command.iter().copied().map(str::to_owned)).map(Into::into))
         };
-        run(&["init"]);
+        assert_eq!(run(&["init"]), std::process::ExitCode::SUCCESS);
         thread::spawn(move || run(&[]));
         let limit = Instant::now() + Duration::from_secs(30);
         while UnixStream::connect(&socket).is_err() {

@@ -71,7 +71,7 @@ impl Figures {
 
     /// All samples of one name in microseconds, in no particular order.
     pub fn samples(&self, name: &str) -> &[u64] {
-        self.samples.get(name).map(Vec::as_slice).unwrap_or_default()
+        self.samples.get(name).map_or_default(Vec::as_slice)
     }
 
     /// Percentiles of one name's samples; none if there are no samples.

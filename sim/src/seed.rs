@@ -23,8 +23,8 @@ impl Seed {
         hash.write(purpose.as_bytes());
         let mut key = [0; 32];
         let parts = [self.0, hash.finish(), index, 0x6e65_7464_622d_7369];
-        for (to, part) in key.chunks_exact_mut(8).zip(parts) {
-            to.copy_from_slice(&part.to_le_bytes());
+        for (to, part) in key.as_chunks_mut::<8>().0.iter_mut().zip(parts) {
+            *to = part.to_le_bytes();
         }
         Draws(ChaCha8Rng::from_seed(key))
     }

@@ -151,7 +151,7 @@ impl Event<'_> {
 impl fmt::Display for Event<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, micros) = (self.at.0 / 1_000_000, self.at.0 % 1_000_000);
-        let host = self.host.map(|host| format!("n{host}")).unwrap_or_default();
+        let host = self.host.map_or_default(|host| format!("n{host}"));
         let line = format!("{seconds:>6}.{micros:06}  {:<9} {host:<5} {}", self.what, self.words);
         f.write_str(line.trim_end())
     }

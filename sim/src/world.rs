@@ -355,7 +355,7 @@ impl World {
 
     fn is_lost_to_tap(&mut self, host: usize, to: SocketAddr, bytes: &[u8]) -> bool {
         let receiver = self.fabric.host_at(to).and_then(|to| self.hosts.get(to));
-        let receiver = receiver.map(|receiver| receiver.id).unwrap_or_default();
+        let receiver = receiver.map_or_default(|receiver| receiver.id);
         let node = self.hosts.get(host).and_then(Host::node);
         node.is_some_and(|node| self.wiretap.inspect_datagram(node, receiver, bytes))
     }

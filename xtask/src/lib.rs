@@ -16,6 +16,9 @@ pub mod shell;
 mod targets;
 pub mod tools;
 
+// These only select features, as `Cargo.toml` explains.
+use {either as _, regex_automata as _, tracing_core as _};
+
 use std::{ffi::OsString, os::unix::process::CommandExt, process::ExitCode, time::Instant};
 
 use anyhow::{Context, Result};

@@ -16,7 +16,7 @@ pub const MAX_AHEAD: Duration = Duration::from_secs(60);
 
 /// Timestamps more than 10,000 years in the future are treated as forged, and their writes are quarantined. The limit
 /// advances with time, so a later write can always have a higher timestamp than an accepted write.
-pub(crate) const STAMP_HORIZON: Duration = Duration::from_secs(10_000 * 365 * 24 * 3600);
+pub(crate) const STAMP_HORIZON: Duration = Duration::from_hours(10_000 * 365 * 24);
 
 /// A hybrid logical clock. Its state is the last timestamp that it issued or observed.
 #[derive(Clone, Copy, Debug, Default)]

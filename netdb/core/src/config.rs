@@ -6,7 +6,7 @@ use netdb_gossip_core::config::{Config as GossipConfig, ConfigError};
 
 /// The default of [`Config::give_up_after`]. This value is part of the protocol, because it applies to every
 /// node that doesn't publish its own.
-pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_secs(72 * 3600);
+pub(crate) const GIVE_UP_AFTER: Duration = Duration::from_hours(3 * 24);
 
 /// Settings of a node's tables. Every field has a default that suits a LAN.
 #[derive(Clone, Debug)]
@@ -79,12 +79,12 @@ impl Config {
             fanout: 5,
             compare_interval: Duration::from_secs(1),
             compare_interval_max: Duration::from_secs(16),
-            tombstone_life: Duration::from_secs(30 * 60),
+            tombstone_life: Duration::from_mins(30),
             restart_hold: Duration::from_secs(60),
             replace_after: Duration::from_secs(10),
-            purge_failed_after: Duration::from_secs(24 * 3600),
+            purge_failed_after: Duration::from_hours(24),
             give_up_after: Some(GIVE_UP_AFTER),
-            key_rotation: Some(Duration::from_secs(12 * 3600)),
+            key_rotation: Some(Duration::from_hours(12)),
             key_retire_after: Duration::from_secs(60),
             max_members: 10_000,
             max_entries: 1_000_000,

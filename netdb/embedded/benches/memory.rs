@@ -27,7 +27,7 @@ const BETWEEN_US: u64 = 10_000;
 fn main() {
     // Use the first numeric argument as the row count, skipping the `--bench` flag that Cargo adds.
     let rows = std::env::args().find_map(|word| word.parse().ok()).unwrap_or(100_000);
-    let mut replica = Replica::new(Duration::from_secs(10 * 60), 1_000_000);
+    let mut replica = Replica::new(Duration::from_mins(10), 1_000_000);
     let table = Name::new("endpoints").unwrap();
     // Intern the table name so that all rows share it, as rows unpacked from a message do.
     replica.intern(table.as_str());

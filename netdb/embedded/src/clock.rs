@@ -42,7 +42,7 @@ impl Clock {
     /// Converts a time of the core to a tokio instant.
     pub(crate) fn instant(&self, time: Time) -> Instant {
         // If the deadline overflows `Instant`, use a deadline one day ahead instead, which is far enough not to matter.
-        let far = Duration::from_secs(24 * 3600);
+        let far = Duration::from_hours(24);
         #[cfg(feature = "testing")]
         if self.simulated.is_some_and(|simulated| simulated.frozen_at().is_some()) {
             return Instant::now() + far;

@@ -103,7 +103,7 @@ fn unhex(text: &str) -> Option<Zeroizing<[u8; Identity::LEN]>> {
         return None;
     }
     let mut bytes = Zeroizing::new([0; Identity::LEN]);
-    for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+    for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().as_chunks::<2>().0) {
         let digits = std::str::from_utf8(digits).ok()?;
         *byte = u8::from_str_radix(digits, 16).ok()?;
     }

@@ -59,7 +59,7 @@ impl fmt::Display for PublishedPort {
             write!(f, "mode={mode},published={published},target={target},protocol={protocol}")?;
             return bind.iter().try_for_each(|bind| write!(f, ",bind={bind}"));
         }
-        let bind = bind.as_ref().map(ports::bind_prefix).unwrap_or_default();
+        let bind = bind.as_ref().map_or_default(ports::bind_prefix);
         write!(f, "{bind}{published}:{target}/{protocol}")
     }
 }

@@ -472,7 +472,7 @@ mod tests {
     #[test]
     fn every_command_has_examples() {
         fn check(command: &clap::Command, path: &str) {
-            let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let help = command.get_after_help().map_or_default(ToString::to_string);
             assert!(help.contains("Examples:"), "{path} has no examples");
             // An example that wraps on an 80-column terminal would turn into two commands when copied, so look for
             // longer lines.

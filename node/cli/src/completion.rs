@@ -114,10 +114,7 @@ fn candidates(names: Names) -> Vec<String> {
         }
         all
     };
-    let all = Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map(|it| it.block_on(list))
-        .unwrap_or_default();
+    let all =
+        Builder::new_current_thread().enable_all().build().map_or_default(|it| it.block_on(list));
     all.into_iter().filter(|it| check_alias(it).is_ok()).collect()
 }

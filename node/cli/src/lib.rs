@@ -86,7 +86,7 @@ pub async fn run_with_version(
 /// Replaces clap's usage error with a pointer to `netnode`, if the user tried `init` or `join TOKEN` with `netdbctl`.
 fn refer_to_daemon(error: clap::Error) -> clap::Error {
     use clap::error::ContextKind::{InvalidArg, InvalidSubcommand};
-    let typed = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let typed = |kind| error.get(kind).map_or_default(ToString::to_string);
     let text = match typed(InvalidSubcommand).as_str() {
         "init" => "to create a cluster, run `netnode init` instead",
         _ if typed(InvalidArg).starts_with("ndb1-") => {

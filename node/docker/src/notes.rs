@@ -60,7 +60,7 @@ struct Inner {
 impl Notes {
     /// The notes about the endpoint with this key.
     pub fn of_endpoint(&self, key: &str) -> Vec<Note> {
-        lock(&self.0).by_endpoint.get(key).map(|(_, notes)| notes.clone()).unwrap_or_default()
+        lock(&self.0).by_endpoint.get(key).map_or_default(|(_, notes)| notes.clone())
     }
 
     /// All notes, each with the name of its container.

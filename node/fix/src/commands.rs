@@ -110,7 +110,7 @@ fn firewalld(zone: Option<&str>, allow: &Allow) -> Option<Vec<Step>> {
         // has written a policy for that, and Docker manages the zone of its own bridges.
         Allow::Port { is_outgoing: true, .. } | Allow::Egress { .. } => return None,
         Allow::Port { opening, .. } => {
-            let zone = zone.map(|zone| format!("--zone={zone}")).unwrap_or_default();
+            let zone = zone.map_or_default(|zone| format!("--zone={zone}"));
             let what = match parts(*opening) {
                 (protocol, Some(port)) => format!("port={port}/{protocol}"),
                 (protocol, None) => format!("protocol={protocol}"),
@@ -179,7 +179,7 @@ fn parts(opening: Opening) -> (&'static str, Option<u16>) {
 
 /// Formats an optional part of a firewall rule as `KEYWORD VALUE`, or returns an empty string if `value` is `None`.
 fn selector(value: Option<impl core::fmt::Display>, keyword: &str) -> String {
-    value.map(|value| format!("{keyword} {value}")).unwrap_or_default()
+    value.map_or_default(|value| format!("{keyword} {value}"))
 }
 
 fn patterns(prefixes: &[String], wildcard: char, names: &[String]) -> impl Iterator<Item = String> {

@@ -175,7 +175,7 @@ impl<K: Clone + Ord, V> CowMap<K, V> {
         let begins =
             |chunk: &Chunk<K, V>| chunk.first().is_some_and(|(first, _)| first.borrow() <= key);
         let at = self.chunks.partition_point(begins).saturating_sub(1);
-        let chunk = self.chunks.get(at).map(|chunk| chunk.as_slice()).unwrap_or_default();
+        let chunk = self.chunks.get(at).map_or_default(|chunk| chunk.as_slice());
         (at, chunk.binary_search_by(|(existing, _)| existing.borrow().cmp(key)))
     }
 }

@@ -51,7 +51,7 @@ impl Control {
             backend: record.backend.as_ref().map(endpoints::backend_to_api),
             state,
             works: is_up,
-            policy: rows.labels(key).map(policy_to_api).unwrap_or_default(),
+            policy: rows.labels(key).map_or_default(policy_to_api),
             ..Endpoint::default()
         })
     }

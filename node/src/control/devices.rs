@@ -155,7 +155,7 @@ async fn configure(
         addresses: [device.address.into()].into_iter().chain(v6).collect(),
         dns: control.devices.dns_domain.clone().map(|domain| DeviceDns { server, domain }),
         mtu: MTU,
-        host_public_key: Key(link.public.map(|key| key.0).unwrap_or_default()),
+        host_public_key: Key(link.public.map_or_default(|key| key.0)),
         endpoint: with_port(tunnel.endpoint.as_ref().unwrap_or(&host), tunnel.port)
             .unwrap_or_default(),
         allowed_ips: subnets().chain([server.into()]).map(|it| it.to_string()).collect(),

@@ -336,7 +336,7 @@ impl Control {
 
 /// The request for the page of endpoints that follows `last`.
 fn endpoints_after(last: Option<&PagedEndpoint>, network: Option<&str>) -> HostRequest {
-    let after = last.map(|it| it.endpoint.id.clone()).unwrap_or_default();
+    let after = last.map_or_default(|it| it.endpoint.id.clone());
     HostRequest::Endpoints { after, network: network.map(str::to_owned) }
 }
 

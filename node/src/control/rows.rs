@@ -157,7 +157,7 @@ pub(super) async fn write(
         return Err(Problem::new(Code::Invalid, message).into());
     }
     let table = control.table(&write.network, &write.table, write.lifetime).await?;
-    let value = write.value.take().map(|value| value.0).unwrap_or_default();
+    let value = write.value.take().map_or_default(|value| value.0);
     let written = table.write(operation_from_api(write.operation), &write.key.0, &value).await;
     // Record the write in the event journal even if saving it to disk failed, because it still takes effect. Don't
     // record the Docker plugin's writes, which are internal.

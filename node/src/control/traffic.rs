@@ -88,7 +88,7 @@ impl Control {
 
 pub(super) async fn links(State(control): State<Arc<Control>>) -> Result<Json<AllLinks>, ApiError> {
     let after = |_, last: Option<&HostLink>| HostRequest::Links {
-        after: last.map(|last| last.to.clone()).unwrap_or_default(),
+        after: last.map_or_default(|last| last.to.clone()),
     };
     let HostResponses { names, items, silent } =
         control.query_hosts(control.own_links().await?, after).await?;

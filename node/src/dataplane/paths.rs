@@ -462,7 +462,7 @@ async fn diagnose_local_end(targets: TestTargets, path: Path, is_missing: bool) 
             Opening::Udp(port) => Some(*port),
             Opening::Tcp(_) | Opening::Esp => None,
         });
-        let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default().into_iter();
+        let mut addresses = host_nets().map_or_default(|nets| nets.addresses).into_iter();
         let link = addresses.find(|(_, net)| Some(net.addr()) == source).map(|(link, _)| link);
         End { barriers, is_guess: false, port, link }
     };

@@ -86,7 +86,7 @@ pub(super) async fn check_hop(hop: Hop, to: IpAddr, route: Route) -> Option<Faul
     let (name, index, next) = (&link.name, link.index, gateway.unwrap_or(to));
     let (entry, nets) =
         spawn_blocking(move || (neighbour(None, index, next), host_nets())).await.ok()?;
-    let mut lans = nets.map(|it| it.addresses).unwrap_or_default();
+    let mut lans = nets.map_or_default(|it| it.addresses);
     lans.retain(|(_, net)| net.contains(&to));
     if let Some((lan, _)) = lans.first().filter(|_| lans.iter().all(|(it, _)| it != name)) {
         let what =

@@ -195,7 +195,7 @@ impl Viewer {
                 let found = networks.get(network).zip(self.locate(*network, *node, record));
                 let Some((name, (mut attachment, state))) = found else { continue };
                 let in_docker = inputs.listing.networks.get(*name);
-                attachment.network_id = in_docker.map(|it| it.id.clone()).unwrap_or_default();
+                attachment.network_id = in_docker.map_or_default(|it| it.id.clone());
                 attachments.insert((*name).to_owned(), attachment);
                 is_suspected |= seen_as(inputs.cut_off, *node, state) == OwnerState::Suspect;
             }

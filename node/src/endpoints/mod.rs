@@ -21,6 +21,10 @@
 //! `docker_rules` chooses the host's rules for the ports that Docker publishes.
 //! `resets` ends the connections to released addresses, and `pinning` chooses the addresses of placed services.
 //! `outside_docker` lists the Docker networks that other endpoints use.
+#![expect(
+    clippy::result_large_err,
+    reason = "next to the system calls of an operation, moving its error costs nothing"
+)]
 
 mod access;
 mod addresses;
@@ -241,7 +245,7 @@ impl Endpoints {
             Some(first) if named.all(|other| other.netns == first.netns) => Some(first),
             _ => all.get(&self.resolve(text)?),
         };
-        let sandbox = local.map(|local| local.netns.clone()).unwrap_or_default();
+        let sandbox = local.map_or_default(|local| local.netns.clone());
         let siblings = all.values().filter(|local| local.netns == sandbox);
         let networks = siblings.map(|local| (local.network, local.gw_priority)).collect();
         Ok((sandbox, lookup_order(networks, &self.networks.watch().borrow())))

@@ -152,7 +152,7 @@ fn inputs<'a>(
 fn inputs_of(mut all: Vec<(EndpointId, &Local)>, catalog: &Catalog, docker: &Index) -> Inputs {
     let keys = || all.iter().filter_map(|(_, local)| local.key.as_deref());
     let known = keys().find(|key| !docker.networks_beside(key).is_empty());
-    let networks = known.map(|key| docker.networks_beside(key)).unwrap_or_default();
+    let networks = known.map_or_default(|key| docker.networks_beside(key));
     let ports = known.map(|key| {
         let published = docker.other_paths(key).0.iter().map(|range| &range.0);
         let tcp = published.filter(|it| it.front.protocol == Protocol::Tcp);

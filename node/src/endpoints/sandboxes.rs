@@ -142,7 +142,7 @@ impl SandboxHandles {
         let there = self.sandboxes.find(sandbox);
         let foreign = spawn_blocking(move || foreign_links(&*there?)).await;
         // If the sandbox has ended in the meantime, the endpoint's state reports that.
-        foreign.map(Result::unwrap_or_default).unwrap_or_default()
+        foreign.map_or_default(Result::unwrap_or_default)
     }
 
     /// Returns the sandboxes that pass `is_selected` and still exist.

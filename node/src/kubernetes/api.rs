@@ -125,7 +125,7 @@ impl ApiServer {
         &self,
         except: Option<&str>,
     ) -> Result<Option<String>, Failure> {
-        let except = except.map(|id| format!(",{MEMBER_LABEL}!%3D{id}")).unwrap_or_default();
+        let except = except.map_or_default(|id| format!(",{MEMBER_LABEL}!%3D{id}"));
         let query = format!("nodes?labelSelector={MEMBER_LABEL}{except}&limit=1");
         let mut page = self.get(&query).await?;
         loop {

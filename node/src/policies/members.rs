@@ -48,7 +48,7 @@ impl LocalMembers {
             details.other_networks = networks.into_iter().map(other).collect();
         }
         let is_container = local.netns != HOST || local.is_waiting();
-        Member { details: Some(details).filter(|_| is_container), ..Member::of_local(id, local) }
+        Member { details: is_container.then_some(details), ..Member::of_local(id, local) }
     }
 }
 

@@ -128,7 +128,7 @@ impl Host {
     /// Checks whether the interface can be created, without changing anything. Blocks the thread.
     pub(crate) fn check(&self) -> Result<(), Obstacle> {
         self.check_listen()?;
-        let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
+        let addresses = host_nets().map_or_default(|nets| nets.addresses);
         let mut others =
             addresses.iter().filter(|(link, _)| link.as_str() != LINK).map(|(_, net)| net.addr());
         others.find(|at| is_inside(*at)).map_or(Ok(()), |at| Err(Obstacle::Range(at)))?;
@@ -161,7 +161,7 @@ impl Host {
             .flat_map(|seen| seen.underlays.values())
             .map(|route| (route.from, route.mtu));
         let routes: Vec<(IpAddr, u32)> = routes.collect();
-        let mut addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
+        let mut addresses = host_nets().map_or_default(|nets| nets.addresses);
         addresses.retain(|(_, net)| routes.is_empty() || Some(net.addr()) == used);
         addresses.sort_by_key(|(_, net)| Some(net.addr()) != used);
         let mtu = |link| seen.as_ref()?.foreign.get(link).copied();

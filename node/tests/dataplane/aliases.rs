@@ -35,7 +35,7 @@ fn maximum_alias_count_and_length_resolve_on_all_hosts() {
     assert!(told.to_string().contains("aliases for one endpoint: 1025 (maximum 1024)"), "{told}");
     let all = AttachEndpoint { aliases: aliases.clone(), ..wanted.clone() };
     let endpoint = daemons[0].ask(daemons[0].client.attach_endpoint(&all)).unwrap();
-    assert!(endpoint.aliases == aliases);
+    assert_eq!(endpoint.aliases, aliases);
     let address = [addresses(&endpoint)[0].to_string()];
     let some = [longest(40), longest(600), longest(MAX_ALIASES - 1), "A39".into()];
     let resolve = |sandbox| some.iter().all(|alias| short(sandbox, alias) == address);
@@ -60,7 +60,10 @@ fn maximum_alias_count_and_length_resolve_on_all_hosts() {
 
     let netns = moved.display().to_string();
     let wanted = AttachEndpoint { netns, move_here: true, ..wanted };
-    assert!(daemons[1].ask(daemons[1].client.attach_endpoint(&wanted)).unwrap().aliases == aliases);
+    assert_eq!(
+        daemons[1].ask(daemons[1].client.attach_endpoint(&wanted)).unwrap().aliases,
+        aliases
+    );
     until("its old host has no rows", || rows(&daemons[0], ENDPOINT_ALIASES, &own).is_empty());
     assert!(resolve(&there));
     let fewer = ChangeEndpoint { aliases: Some(vec![longest(1)]), ..ChangeEndpoint::default() };

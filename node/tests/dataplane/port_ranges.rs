@@ -43,7 +43,7 @@ fn create(site: &Site, name: &str, ports: &[&str]) -> Result<Service, ClientErro
 
 /// The answer to a client outside by TCP; empty if there is none.
 fn hello(site: &Site, to: &str) -> String {
-    Call::to(site.outside(), to.parse().unwrap()).map(|call| call.hello).unwrap_or_default()
+    Call::to(site.outside(), to.parse().unwrap()).map_or_default(|call| call.hello)
 }
 
 /// Checks that the first and last port of each range on `host` forward to `backend`, and also checks the ports just

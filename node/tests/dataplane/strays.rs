@@ -79,7 +79,8 @@ impl Wire {
         let length = u16::try_from(unsummed.len()).unwrap().to_be_bytes();
         let pseudo = [&from.ip().octets()[..], &to.ip().octets(), &[0, 6], &length, &unsummed];
         let words = pseudo.concat();
-        let words = words.chunks_exact(2).map(|word| u32::from(word[0]) << 8 | u32::from(word[1]));
+        let words =
+            words.as_chunks::<2>().0.iter().map(|word| u32::from(u16::from_be_bytes(*word)));
         let sum: u32 = words.sum();
         let folded = (sum & 0xffff) + (sum >> 16);
         let sum = !u16::try_from((folded & 0xffff) + (folded >> 16)).unwrap();

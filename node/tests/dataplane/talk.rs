@@ -74,7 +74,7 @@ impl Call {
             stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
             let mut hello = Vec::new();
             let mut byte = [0];
-            while byte != [b'\n'] {
+            while byte != *b"\n" {
                 stream.read_exact(&mut byte)?;
                 hello.extend(byte);
             }

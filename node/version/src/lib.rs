@@ -14,7 +14,7 @@ const HEAD_FILES: [&str; 4] = ["HEAD", "logs/HEAD", "packed-refs", "reftable/tab
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
     let commit = git(&["rev-parse", "--short=10", "HEAD"]);
-    let suffix = Literal::string(&commit.map(|commit| format!(" ({commit})")).unwrap_or_default());
+    let suffix = Literal::string(&commit.map_or_default(|commit| format!(" ({commit})")));
     let branch = git(&["symbolic-ref", "HEAD"]);
     let inputs: String =
         HEAD_FILES.into_iter().chain(branch.as_deref()).filter_map(depend_on).collect();

@@ -221,7 +221,7 @@ impl Evaluation<'_> {
     /// Evaluates an expression, which may load registers; returns whether the rule continues.
     fn matches(&self, expression: &Expr, packet: &Packet, registers: &mut Registers) -> bool {
         let link = |name: Option<&LinkName>| {
-            let mut bytes = name.map(LinkName::as_str).unwrap_or_default().as_bytes().to_vec();
+            let mut bytes = name.map_or_default(LinkName::as_str).as_bytes().to_vec();
             bytes.resize(LINK_NAME, 0);
             bytes
         };

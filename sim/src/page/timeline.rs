@@ -143,7 +143,7 @@ impl Timeline {
             }
             ("partition" | "cut" | "nat" | "clog", _) => {
                 let to = if what == "clog" { until() } else { None };
-                let host = host.map(|n| format!(" n{n}")).unwrap_or_default();
+                let host = host.map_or_default(|n| format!(" n{n}"));
                 self.spans(None, Kind::Cut).push(bar(to, format!("{what}{host} {words}")));
             }
             ("heal", _) => {

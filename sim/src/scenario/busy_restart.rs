@@ -83,7 +83,7 @@ fn restart_under_load(world: &mut World, load: &mut Load) -> Outcome {
 fn versions(world: &World, host: usize, table: &str) -> Outcome<BTreeSet<Dot>> {
     let filter =
         Filter { table: Some(world.name(table)?), include_failed: true, ..Filter::default() };
-    let rows = world.node(host).map(|node| node.rows(&filter)).unwrap_or_default();
+    let rows = world.node(host).map_or_default(|node| node.rows(&filter));
     Ok(rows.iter().map(|(_, row)| row.version()).collect())
 }
 

@@ -48,7 +48,7 @@ fn kill_and_restart(world: &mut World, table: &Table, victim: usize) -> Outcome 
     let killed = world.now();
     world.time_gone(table, &row)?;
     let unsuspecting = |world: &World, host: usize| {
-        let members = world.node(host).map(netdb_core::node::Node::members).unwrap_or_default();
+        let members = world.node(host).map_or_default(netdb_core::node::Node::members);
         members.iter().any(|info| info.member.id == id && info.state == MemberState::Alive)
     };
     world.await_until("membership", Duration::from_mins(1), |world| {

@@ -191,7 +191,7 @@ fn view(world: &World, host: usize) -> Outcome<BTreeMap<Holder, (bool, EndpointR
 }
 
 fn node_of(world: &World, host: usize) -> NodeId {
-    world.host(host).map(|host| host.id).unwrap_or_default()
+    world.host(host).map_or_default(|host| host.id)
 }
 
 impl Hosts {

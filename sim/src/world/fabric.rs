@@ -280,7 +280,7 @@ impl Fabric {
 
     /// The durable content of a host's disk.
     pub fn disk(&self, host: usize) -> Content {
-        self.machines.get(host).map(|machine| machine.disk.content().clone()).unwrap_or_default()
+        self.machines.get(host).map_or_default(|machine| machine.disk.content().clone())
     }
 
     /// Returns the cluster-wide records on a host's disk, including pending commits, in a form that other simulated

@@ -168,7 +168,7 @@ impl World {
     /// Releases a random address that is in use on `host`. Returns false if the host uses none.
     pub fn release_number(&mut self, host: usize) -> Outcome<bool> {
         let given: Vec<u128> =
-            self.hosts.get(host).map(|h| h.given.iter().copied().collect()).unwrap_or_default();
+            self.hosts.get(host).map_or_default(|h| h.given.iter().copied().collect());
         let Some(n) = self.draws.pick(&given).copied() else { return Ok(false) };
         if !self.is_running(host) {
             return Ok(false);
@@ -255,9 +255,7 @@ impl World {
     /// is in sync. Afterwards, the checks no longer tolerate duplicates of addresses allocated before this call.
     pub fn end_duplicates(&mut self) -> Outcome {
         let now = self.now();
-        for (n, host) in
-            self.numbers.as_mut().map(Numbers::stop_tolerating_duplicates).unwrap_or_default()
-        {
+        for (n, host) in self.numbers.as_mut().map_or_default(Numbers::stop_tolerating_duplicates) {
             self.figures.count(rare::DUPLICATE_REPAIR);
             if let Some(numbers) = &mut self.numbers {
                 numbers.record_release(host, n, now);

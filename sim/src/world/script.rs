@@ -161,7 +161,7 @@ impl World {
         self.note(format_args!("boot      n{host}"));
         // Take the attached networks from the node, because a restored older disk may list other networks than the
         // scenario attached.
-        let names = self.node(host).map(Node::networks).unwrap_or_default().into_iter();
+        let names = self.node(host).map_or_default(Node::networks).into_iter();
         let names = names.map(|info| info.name).filter(|name| name.as_str() != CLUSTER_NETWORK);
         let names = names.collect();
         if let Some(entry) = self.hosts.get_mut(host) {
@@ -316,7 +316,7 @@ impl World {
     /// The full key of a row that `host` writes.
     pub fn row_of(&self, host: usize, table: &Table, key: &str) -> Outcome<RowKey> {
         let name = self.name(&table.table)?;
-        let node = self.hosts.get(host).map(|host| host.id).unwrap_or_default();
+        let node = self.hosts.get(host).map_or_default(|host| host.id);
         Ok(RowKey::of(&name, table.lifetime, key.as_bytes(), node))
     }
 

@@ -123,7 +123,7 @@ impl World {
     /// The rows that a host lists.
     pub fn list(&self, host: usize, filter: &Filter) -> Vec<(Arc<Name>, Row)> {
         let Some(entry) = self.hosts.get(host) else { return Vec::new() };
-        let mut rows = entry.node().map(|node| node.rows(filter)).unwrap_or_default();
+        let mut rows = entry.node().map_or_default(|node| node.rows(filter));
         if let Some(Sabotage::DropsRow(prefix)) = &entry.sabotage {
             rows.retain(|(_, row)| !row.entry.row.key.starts_with(prefix));
         }
@@ -180,7 +180,7 @@ impl World {
         for (_, state) in &hosts {
             *alike.entry(state).or_default() += 1;
         }
-        let usual = most_frequent(&alike).map(|state| (*state).to_owned()).unwrap_or_default();
+        let usual = most_frequent(&alike).map_or_default(|state| (*state).to_owned());
         hosts.sort_by_key(|(_, state)| *state == usual);
         let left = hosts.split_off(hosts.len().min(MAX_HOSTS));
         let differ = left.iter().filter(|(_, state)| *state != usual).count();

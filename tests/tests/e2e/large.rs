@@ -44,7 +44,7 @@ async fn values_of_64_kib_replicate_intact_and_larger_values_are_refused() {
     }
     let get = ["table", "get", "web", "ours", "k3", "--value"];
     let got = nodes[2].netdbctl(&get).await.unwrap().succeeded().unwrap();
-    assert!(got.stdout == value(3));
+    assert!(got.stdout == value(3), "the value differs, and has {} bytes", got.stdout.len());
 }
 
 /// A distinct value of the maximum size.

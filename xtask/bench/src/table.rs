@@ -108,10 +108,10 @@ impl Row {
         [
             self.figure.words().to_owned(),
             summary(self.real),
-            self.simulated.map(summary).unwrap_or_default(),
-            self.ratio().map(ratio).unwrap_or_default(),
-            self.anchor.map(|anchor| self.peer(nodes, anchor)).unwrap_or_default(),
-            self.aim.map(aim).unwrap_or_default(),
+            self.simulated.map_or_default(summary),
+            self.ratio().map_or_default(ratio),
+            self.anchor.map_or_default(|anchor| self.peer(nodes, anchor)),
+            self.aim.map_or_default(aim),
         ]
     }
 

@@ -138,7 +138,7 @@ async fn drained(
     let name = backend(DRAINED);
     let by_it = |asked: &&Asked| asked.answer.as_ref() == Ok(&name);
     let last = asked.iter().filter(by_it).map(|asked| asked.at).max();
-    let last = last.map(|at| at.saturating_duration_since(began)).unwrap_or_default();
+    let last = last.map_or_default(|at| at.saturating_duration_since(began));
     report.took(&format!("{name} is drained: time until its last request"), last);
     let failed = asked.iter().filter(|asked| asked.answer.is_err()).count();
     let found = format!("{failed} of {}", asked.len());

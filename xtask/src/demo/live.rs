@@ -28,7 +28,7 @@ impl Live {
         let turn = Arc::clone(&self.turn);
         self.writers.spawn(async move {
             let table = Table::owner(network, "live");
-            for tick in 0_usize.. {
+            for tick in 0..=usize::MAX {
                 let may_write = turn.lock().await;
                 let key = format!("sensor-{}", tick % ROWS);
                 // Ignore errors: these writes only keep the cluster busy, and each stage verifies its own writes.

@@ -99,12 +99,13 @@ pub(crate) fn run(options: &Options) -> Result<ExitCode> {
         nodes: options.nodes.into(),
         seed: options.seed,
     };
-    unless_interrupted(soak(binaries, &plan), || {
+    let run = async { soak(binaries, &plan).await.map(|()| ExitCode::SUCCESS) };
+    unless_interrupted(run, || {
         println!("\nInterrupted: every process was ended.");
     })
 }
 
-async fn soak(binaries: Binaries, plan: &Plan) -> Result<ExitCode> {
+async fn soak(binaries: Binaries, plan: &Plan) -> Result<()> {
     println!("{} nodes join, seed {}.", plan.nodes, plan.seed);
     let mut cluster =
         Cluster::found(binaries, Addresses::apart(), &[FLAGS, FAST_DETECTION].concat()).await?;
@@ -112,7 +113,7 @@ async fn soak(binaries: Binaries, plan: &Plan) -> Result<ExitCode> {
     if result.is_err() {
         println!("\n{}", cluster.tails());
     }
-    result.map(|()| ExitCode::SUCCESS)
+    result
 }
 
 async fn stages(plan: &Plan, cluster: &mut Cluster) -> Result<()> {

@@ -88,8 +88,8 @@ fn peers_report_a_quickly_restarted_node_as_restarted_without_marking_it_down() 
     net.add(new);
     net.join(4, 0);
     net.run(10 * SECOND);
-    for at in 0..4 {
-        let told: Vec<_> = net.nodes[at].events.iter().map(|(_, event)| *event).collect();
+    for node in &net.nodes[..4] {
+        let told: Vec<_> = node.events.iter().map(|(_, event)| *event).collect();
         assert_eq!(told, [MemberEvent::Renewed { old, new }]);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long an offset measurement remains valid.
-pub(crate) const MAX_AGE: Duration = Duration::from_secs(15 * 60);
+pub(crate) const MAX_AGE: Duration = Duration::from_mins(15);
 /// Once a peer's clock offset has been measured, the interval between time probes to that peer is multiplied by this
 /// factor.
 const MEASURED_INTERVAL_FACTOR: u32 = 8;

@@ -65,7 +65,7 @@ impl Routes {
     /// Replaces the additional addresses of a node.
     pub(crate) fn set_further(&mut self, id: NodeId, mut extra_addrs: Vec<SocketAddr>) {
         extra_addrs.truncate(MAX_FURTHER);
-        if self.0.get(&id).map(|route| &*route.extra_addrs).unwrap_or_default() == extra_addrs {
+        if self.0.get(&id).map_or_default(|route| &*route.extra_addrs) == extra_addrs {
             return;
         }
         self.0.remove(&id);

@@ -134,7 +134,7 @@ impl Membership {
     /// Schedules the updates about `ids` for dissemination by gossip alone, with O(log n) transmissions per
     /// node.
     pub(super) fn gossip_to_all(&mut self, now: Time, ids: impl IntoIterator<Item = NodeId>) {
-        let bits = usize::BITS - (self.view.active_count() + 1).leading_zeros();
+        let bits = (self.view.active_count() + 1).bit_width();
         let copies = u8::try_from(4 + bits).unwrap_or(u8::MAX);
         ids.into_iter().for_each(|id| self.dissemination.add(id, copies));
         if !self.dissemination.pending.is_empty() {

@@ -9,7 +9,7 @@ pub const MAX_LEN: usize = 10;
 
 /// The encoded length of `value`, in bytes.
 pub fn len(value: u64) -> usize {
-    let bits = (u64::BITS - value.leading_zeros()).max(1);
+    let bits = value.bit_width().max(1);
     bits.div_ceil(7) as usize
 }
 

@@ -316,7 +316,7 @@ fn a_key_record_with_an_inflated_epoch_causes_exactly_one_rotation() {
     net.call(1, |node, now| {
         node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
     });
-    net.run(Duration::from_secs(2 * 60));
+    net.run(Duration::from_mins(2));
     for i in 0..3 {
         let keyring = net.node(i).gossip().keyring();
         assert_eq!(keyring.iter().map(Key::epoch).collect::<Vec<_>>(), [243], "n{i}");
@@ -336,7 +336,7 @@ fn a_node_that_is_not_admitted_to_the_cluster_starts_no_key_rotation() {
     net.call(1, |node, now| {
         node.write_record(now, records::KEYS, &id.0, Some(records::encode(&record)));
     });
-    net.run(Duration::from_secs(2 * 60));
+    net.run(Duration::from_mins(2));
     for i in 0..2 {
         assert_eq!(net.call(i, Node::rotate), Err(RotateError::NotAdmitted), "n{i}");
         assert_eq!(net.node(i).gossip().keyring().primary().id(), id, "n{i}");
@@ -540,7 +540,7 @@ fn future_dated_writes_that_overflow_the_quarantine_are_not_refetched_constantly
     let mut net = Net::new(2);
     net.attach_all();
     net.run(Duration::from_secs(3));
-    let at = (net.now().wall + crate::clock::STAMP_HORIZON + Duration::from_secs(2 * 60)).0;
+    let at = (net.now().wall + crate::clock::STAMP_HORIZON + Duration::from_mins(2)).0;
     let dot = Dot { writer: Writer::first_of(net.id(0), Lifetime::Cluster), sequence: 1 };
     let forged = (0..200_u8).map(|n| {
         let row = crate::entry::RowKey::shared("t", &[n]);
@@ -553,7 +553,7 @@ fn future_dated_writes_that_overflow_the_quarantine_are_not_refetched_constantly
     let before = served(&net);
     net.run(Duration::from_secs(20));
     assert!(served(&net) - before <= 2, "{} chunks", served(&net) - before);
-    net.run(Duration::from_secs(3 * 60));
+    net.run(Duration::from_mins(3));
     assert_eq!(net.values(1).len(), 200);
     assert!(net.agree());
 }

@@ -19,7 +19,7 @@ use crate::{
 pub(crate) const MAX_HELD: usize = 20_000;
 /// The time after a deletion at which its tombstone is no longer held. In a cluster of two, no majority can declare the
 /// absent member dead.
-pub(crate) const MAX_HOLD_TIME: Duration = Duration::from_secs(90 * 24 * 3600);
+pub(crate) const MAX_HOLD_TIME: Duration = Duration::from_hours(90 * 24);
 
 /// The arrival times from which tombstones may not have reached other nodes.
 #[derive(Clone, Copy, Debug, Default)]

@@ -238,7 +238,7 @@ impl Run {
         let others = leaves.iter().filter(|leaf| self.sequences.binary_search(&leaf.0).is_err());
         let rest = OptionalFields {
             skipped: self.start - after,
-            through: Some(through).filter(|_| leaves.last().is_none_or(|leaf| leaf.0 != through)),
+            through: leaves.last().is_none_or(|leaf| leaf.0 != through).then_some(through),
             news,
             others: others.copied().collect(),
             keys: self.has_keys.then_some(keys),

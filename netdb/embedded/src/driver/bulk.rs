@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn link_quality_is_checked_again_before_bulk_mode_resumes_after_an_idle_period() {
         let now = Instant::now();
-        let (mut mode, later) = (bulk(now), now + Duration::from_secs(5 * 60));
+        let (mut mode, later) = (bulk(now), now + Duration::from_mins(5));
         let actions = [(); 2].map(|()| mode.decide(later, BATCH_WRITES, || false, || true));
         assert_eq!(actions, [Action::Wait, Action::SendPackets]);
     }

@@ -23,7 +23,7 @@ async fn child_that_writes_until_it_is_killed() {
     let writers = (0..4).map(|writer| {
         let table = network.table("t", Lifetime::Cluster).unwrap();
         tokio::spawn(async move {
-            for n in 0.. {
+            for n in 0..=u64::MAX {
                 let key = format!("{generation}-{writer}-{n}");
                 table.create(&key, &key).await.unwrap();
                 // Print each line with a single write call, so that a kill never leaves half a key in the pipe.

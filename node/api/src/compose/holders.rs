@@ -139,7 +139,7 @@ impl Projects {
         });
         let next = rivals.iter().map(|it| it.rank.saturating_add(1)).fold(now_us, i64::max);
         record.rank = kept.map_or(next, |it| it.rank);
-        let host_id = stored.map(|it| it.host_id.clone()).unwrap_or_default();
+        let host_id = stored.map_or_default(|it| it.host_id.clone());
         Row { host_id, is_self: true, record, ..Row::default() }
     }
 

@@ -97,7 +97,7 @@ fn match_cells(part: &DnsPart) -> Vec<Cell> {
         Cell::new(&*part.kind),
         Cell::new(&*part.name),
         Cell::new(part.addresses.join(" ")),
-        Cell::new(part.node.as_ref().map(host_name).unwrap_or_default()),
+        Cell::new(part.node.as_ref().map_or_default(host_name)),
         part.node_state.map_or_else(|| Cell::new("").tone(Tone::Good), host_state_cell),
         Cell::new(in_answer).tone(answer_tone),
     ]

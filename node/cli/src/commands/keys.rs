@@ -111,7 +111,7 @@ async fn rotate(client: &Client, io: &mut Io<'_>, wait: bool, json: bool) -> Res
         return print_json(io, &now);
     }
     let key = now.keys.iter().find(|key| key.primary).map_or("?", |key| &key.id);
-    let but = stragglers(&now).map(|hosts| format!(" except {hosts}")).unwrap_or_default();
+    let but = stragglers(&now).map_or_default(|hosts| format!(" except {hosts}"));
     Ok(writeln!(
         io.out,
         "every running host{but} now encrypts with key {key} (epoch {})",

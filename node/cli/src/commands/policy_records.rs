@@ -116,8 +116,7 @@ pub(super) async fn suggest(
         services.iter().try_for_each(|it| print_service(io, it))?;
     }
     for SuggestedLabels { name, allow, egress, notes, .. } in others {
-        let egress =
-            egress.as_ref().map(|it| format!(" --label netnode.egress='{it}'")).unwrap_or_default();
+        let egress = egress.as_ref().map_or_default(|it| format!(" --label netnode.egress='{it}'"));
         comment(
             io,
             "",

@@ -108,7 +108,7 @@ fn format_event(
         }
         WatchEvent::Deleted { row, reason } => {
             let name = name(row).or_else(|| endpoints.of(row)).filter(|_| !is_exact);
-            let name = name.map(|it| format!(": name={}", text::escaped(it))).unwrap_or_default();
+            let name = name.map_or_default(|it| format!(": name={}", text::escaped(it)));
             (Tone::Bad, format!("- {} {}{name}", of(row), reason.as_str()))
         }
         WatchEvent::Snapshot => {

@@ -126,7 +126,7 @@ fn misplaced_labels(text: &str, service: &str) -> BTreeSet<&'static str> {
             found.extend(KNOWN_LABELS.into_iter().filter(|label| name == Some(label)));
             found.extend(name.and_then(intended_label));
         }
-        innermost.key = Some(scalar).filter(|_| innermost.is_mapping);
+        innermost.key = innermost.is_mapping.then_some(scalar);
     }
     found
 }

@@ -110,7 +110,7 @@ impl Description {
             image: config.image.clone(),
             created: container.created.clone(),
             status: state.status.clone(),
-            health: health.map(|it| it.status.clone()).unwrap_or_default(),
+            health: health.map_or_default(|it| it.status.clone()),
             is_stopping,
             ports: ports.collect::<BTreeSet<_>>().into_iter().take(MAX_PORTS).collect(),
             labels: config.labels.clone(),

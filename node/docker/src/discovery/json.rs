@@ -114,11 +114,7 @@ fn labels(container: &Container) -> BTreeMap<&str, &str> {
 fn networks(container: &Container) -> Map<String, Value> {
     let networks = container.placement.networks.iter().map(|(name, on)| {
         let [v4, v6] = [IpAddr::is_ipv4, IpAddr::is_ipv6].map(|is_wanted| {
-            on.addresses
-                .iter()
-                .find(|it| is_wanted(it))
-                .map(ToString::to_string)
-                .unwrap_or_default()
+            on.addresses.iter().find(|it| is_wanted(it)).map_or_default(ToString::to_string)
         });
         (
             name.clone(),

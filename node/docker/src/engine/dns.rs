@@ -31,7 +31,7 @@ impl DnsSettings {
         let pid =
             dockerd_pids().into_iter().find(|pid| namespace(&pid.to_string()) == namespace("self"));
         let command = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
-        let root = pid.map(|pid| format!("/proc/{pid}/root")).unwrap_or_default();
+        let root = pid.map_or_default(|pid| format!("/proc/{pid}/root"));
         let read = |path: &str| fs::read(format!("{root}{path}")).ok();
         Self {
             servers: configured_servers(&command.unwrap_or_default(), read),

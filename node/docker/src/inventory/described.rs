@@ -163,7 +163,7 @@ impl LocalContainer {
             is_unstarted: container.state.status == "created",
             bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,
-            project_names: spec.as_ref().map(|it| project_names(container, it)).unwrap_or_default(),
+            project_names: spec.as_ref().map_or_default(|it| project_names(container, it)),
             prefers_project: false,
             project: compose_project(labels).cloned(),
             service: spec.map(|it| it.service),

@@ -53,7 +53,7 @@ pub(crate) async fn request_address(
         // For IPv6, `hosts()` begins with the subnet's network address, so skip that address.
         let mut hosts = pool.hosts().filter(|host| *host != pool.network());
         let first = || hosts.next().map(|first| first.to_string());
-        return Ok(own.or_else(first).map(|gateway| with_length(&gateway)).unwrap_or_default());
+        return Ok(own.or_else(first).map_or_default(|gateway| with_length(&gateway)));
     }
     if request.is_gateway() || mac.is_empty() {
         // Return a gateway or auxiliary address without reserving it, because the network definition already reserves

@@ -140,7 +140,7 @@ impl PendingPools {
         let (pool, provisional_network) = offer;
         let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);
         let mut pools = lock(&self.0);
-        let mut offers = pools.remove(&pool).map(|pending| pending.offers).unwrap_or_default();
+        let mut offers = pools.remove(&pool).map_or_default(|pending| pending.offers);
         let is_pinned = !is_unspecified_pool(&request.pool);
         offers.extend((!is_pinned).then(Instant::now));
         pools.insert(pool, PendingPool { id, is_pinned, name, range, provisional_network, offers });

@@ -224,7 +224,7 @@ fn vxlan(data: &[InfoVxlan]) -> Option<Kind> {
     }
     // The kernel chooses a source address for each packet.
     let local = local.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-    Some(Kind::Vxlan { vni: vni?, port: port?, local, low_ports }).filter(|_| ours)
+    ours.then_some(Kind::Vxlan { vni: vni?, port: port?, local, low_ports })
 }
 
 fn decode_bridge_port(infos: &[LinkInfo]) -> Port {

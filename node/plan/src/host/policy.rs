@@ -215,9 +215,9 @@ pub fn plan(
         links.get(&policy.link).is_some_and(|link| link.mark.is_some() && link.up)
     };
     let wanted = wanted.filter(is_there);
-    let mut left = wanted.map(|policy| policy.rules(routing)).unwrap_or_default();
+    let mut left = wanted.map_or_default(|policy| policy.rules(routing));
     left.extend(routing.rules.iter().cloned());
-    let routes = wanted.map(Policy::routes).unwrap_or_default();
+    let routes = wanted.map_or_default(Policy::routes);
     let mut stale = seen.rules.clone();
     stale.retain(|rule| match left.iter().position(|wanted| wanted == rule) {
         Some(at) => {

@@ -41,7 +41,7 @@ impl<K: Copy + Ord> UsedNumbers<K> {
         row: Option<(NodeId, BTreeSet<(SpaceId, u128)>)>,
         changes: &mut Changes,
     ) {
-        let (node, now) = row.map(|(node, now)| (Some(node), now)).unwrap_or_default();
+        let (node, now) = row.map_or_default(|(node, now)| (Some(node), now));
         let mut all = now.clone();
         all.extend(self.rows.get(&key).into_iter().flat_map(|(_, before)| before));
         let affected: Vec<_> = all.into_iter().map(|slot| (slot, self.user(slot))).collect();

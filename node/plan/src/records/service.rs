@@ -253,7 +253,7 @@ impl PublishedPort {
 /// Formats the port as `[BIND:]PUBLISHED:TARGET/PROTOCOL`.
 impl fmt::Display for PublishedPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bind = self.bind.map(ports::bind_prefix).unwrap_or_default();
+        let bind = self.bind.map_or_default(ports::bind_prefix);
         write!(f, "{bind}{}:{}/{}", self.numbers(), self.targets(), self.protocol)
     }
 }

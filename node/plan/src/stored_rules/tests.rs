@@ -47,7 +47,7 @@ impl Host {
     /// Stores a bound row, as an earlier release does. Only release 0.5.0 stores the time of the command.
     fn bind(&mut self, network: u8, commanded_us: Option<u64>) {
         let key = (Kind::Bound, rule(network).pop_first().unwrap());
-        let value = Some(commanded_us.map(|it| it.to_be_bytes().into()).unwrap_or_default());
+        let value = Some(commanded_us.map_or_default(|it| it.to_be_bytes().into()));
         self.write(|_, _| vec![vec![Write { key, value }]]);
     }
 

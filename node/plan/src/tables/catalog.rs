@@ -162,7 +162,7 @@ impl Catalog {
     /// Inserts or replaces a network, or removes it if `row` is `None`. Only the affected networks are
     /// recomputed.
     pub fn handle_row(&mut self, id: NetworkId, row: Option<(Scope, NetworkRecord)>) {
-        let before = self.get(id).map(|listed| claims(&listed.record)).unwrap_or_default();
+        let before = self.get(id).map_or_default(|listed| claims(&listed.record));
         let now = row.as_ref().map(|(scope, record)| ((*scope, record.created_us), claims(record)));
         let others = self.claims.replace(id, &before, now);
         match row {

@@ -72,7 +72,7 @@ impl<C: Claim, A: Clone + Ord, I: Copy + Ord> Claims<C, A, I> {
         let by_key: BTreeSet<C::Key> = before.iter().chain(&now).map(Claim::place).collect();
         let mut changed = BTreeSet::new();
         for place in by_key {
-            let entries = self.by_key.get(&place).map(Vec::as_slice).unwrap_or_default();
+            let entries = self.by_key.get(&place).map_or_default(Vec::as_slice);
             let mut entries: Vec<_> =
                 entries.iter().filter(|entry| entry.id != id).cloned().collect();
             for claim in now.iter().filter(|claim| claim.place() == place).cloned() {
@@ -276,7 +276,7 @@ mod tests {
                 rows.extend(now.map(|now| (id, now)));
             }
             let with = |id: &u8| {
-                let claims = rows.get(id).map(|(_, claims)| claims.clone()).unwrap_or_default();
+                let claims = rows.get(id).map_or_default(|(_, claims)| claims.clone());
                 all.conflicts(Some(*id), claims).first().map(|conflict| conflict.with)
             };
             for (id, (age, claims)) in &rows {

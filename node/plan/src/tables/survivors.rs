@@ -46,7 +46,7 @@ pub fn candidates(rows: &Rows) -> Vec<(Holder, &Arc<EndpointRecord>, OwnerState)
 pub fn apply(replicated: &Tables, answering: &Answering) -> Tables {
     let mut shown = replicated.clone();
     for network in answering.iter().map(|(network, _)| *network).collect::<BTreeSet<_>>() {
-        let all = replicated.of(network).map(candidates).unwrap_or_default().into_iter();
+        let all = replicated.of(network).map_or_default(candidates).into_iter();
         let kept = all.filter(|(holder, _, state)| {
             *state == OwnerState::Failed && answering.contains(&(network, *holder))
         });

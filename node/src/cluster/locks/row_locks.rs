@@ -229,7 +229,7 @@ impl LockTable {
     fn handle(&mut self, request: Request, now: Instant) -> Vec<u8> {
         match request {
             Request::Acquire(key, ticket) => {
-                self.acquire(key, ticket, now).map(encode_stamp).unwrap_or_default()
+                self.acquire(key, ticket, now).map_or_default(encode_stamp)
             }
             Request::Release(key, ticket, written) => {
                 self.release(&key, ticket, written);

@@ -168,7 +168,7 @@ async fn host_paths(
         return Ok(Json(control.own_paths().await?));
     }
     let next = |last: Option<&HostPath>| HostRequest::Ways {
-        after: last.map(|last| last.link.to.clone()).unwrap_or_default(),
+        after: last.map_or_default(|last| last.link.to.clone()),
     };
     Ok(Json(query_host(&control.db, node, next).await.unwrap_or_default()))
 }

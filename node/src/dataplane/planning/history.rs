@@ -48,7 +48,7 @@ impl History {
     /// Returns the addresses last used by an endpoint with this name.
     pub(crate) fn addresses_of(&self, network: NetworkId, name: &Name) -> Vec<IpAddr> {
         let found = self.0.iter().find(|old| old.network == network && old.name == *name);
-        found.map(|old| old.addresses.clone()).unwrap_or_default()
+        found.map_or_default(|old| old.addresses.clone())
     }
 
     /// Returns the static addresses that were requested for detached endpoints.

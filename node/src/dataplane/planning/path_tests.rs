@@ -169,7 +169,7 @@ fn degraded(planner: &Planner, faults: &Faults) -> BTreeMap<EndpointId, Vec<Stri
 fn network_warnings(planner: &Planner, network: NetworkId, faults: &Faults) -> Vec<String> {
     let Some(listed) = planner.catalog().get(network) else { return Vec::new() };
     let encrypted = listed.record.options.encrypted;
-    let peers = planner.tables().of(network).map(Rows::peers).unwrap_or_default();
+    let peers = planner.tables().of(network).map_or_default(Rows::peers);
     let is_on = |node| peers.iter().any(|peer| peer.owner == node);
     let of_network = faults.iter().filter(|(p, _)| p.encrypted == encrypted && is_on(p.node));
     let advice = advice(planner.host(), of_network.map(|(path, fault)| (*path, fault)));

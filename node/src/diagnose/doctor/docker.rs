@@ -23,7 +23,7 @@ const MAX_FINDINGS: usize = 20;
 
 /// Reads the usage rows that each host's Docker plugin publishes, for one service or for all services.
 pub(crate) async fn usages(db: &NetDb, only: Option<&ServiceRecord>) -> Result<Usages, Stopped> {
-    let prefix = only.map(|record| format!("{}/", service_name(record))).unwrap_or_default();
+    let prefix = only.map_or_default(|record| format!("{}/", service_name(record)));
     let mut usages = Usages::default();
     for row in cluster_table(db, USAGE).await?.list(prefix).await? {
         usages.add(row.key(), row.value());

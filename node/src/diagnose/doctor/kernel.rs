@@ -40,7 +40,7 @@ pub(super) async fn examine(Context { networks, endpoints, .. }: &Context) -> Ve
     };
     let needed = missing.filter(|feature| usage.needs(feature.option));
     let advice = spawn_blocking(missing_modules_advice).await.ok().flatten();
-    let advice = advice.map(|it| format!("; {it}")).unwrap_or_default();
+    let advice = advice.map_or_default(|it| format!("; {it}"));
     needed.map(|feature| warning(Cause::Kernel, format!("{feature}{advice}"))).collect()
 }
 

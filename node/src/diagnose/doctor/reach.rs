@@ -340,7 +340,7 @@ pub(crate) async fn unresponsive_members(
 /// Returns the members that do not acknowledge this host's packets, even if other hosts can reach them.
 async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
     let look = async || {
-        let links = db.insides().await.map(|insides| insides.node.links).unwrap_or_default();
+        let links = db.insides().await.map_or_default(|insides| insides.node.links);
         let silent = links.into_iter().filter(|(_, link)| !link.responsive);
         silent.map(|(node, _)| node).collect::<BTreeSet<_>>()
     };

@@ -68,7 +68,7 @@ fn ip_command(family: Family) -> &'static str {
 /// ports if the main routing table reaches the client another way. netnode doesn't apply the fix (`src_valid_mark=1`)
 /// itself, because it also affects other software's packet marks.
 fn strict_rp_filter_warnings(fit: &Fit) -> Vec<Finding> {
-    let addresses = host_nets().map(|nets| nets.addresses).unwrap_or_default();
+    let addresses = host_nets().map_or_default(|nets| nets.addresses);
     let strict = addresses.iter().filter(|(link, net)| {
         net.addr().is_ipv4() && fit.uplinks.marks.contains_key(&net.addr()) && rejects_marked(link)
     });

@@ -113,8 +113,7 @@ fn conflict(
     let services =
         list(contest.contenders.iter().filter(|it| has_data(it)).map(|it| &it.full_name));
     let older = contest.contenders.iter().take_while(|it| !it.answers).find(|it| has_data(it));
-    let until =
-        older.map(|it| format!(", but only until {} starts", it.full_name)).unwrap_or_default();
+    let until = older.map_or_default(|it| format!(", but only until {} starts", it.full_name));
     let others =
         if askers.is_empty() { String::new() } else { format!(", such as {},", list(askers)) };
     let what = format!(

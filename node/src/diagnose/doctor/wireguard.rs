@@ -150,9 +150,7 @@ fn reason(
     presence: Presence,
     members: &[MemberInfo],
 ) -> Option<(bool, String)> {
-    let host = |node| {
-        members.iter().find(|info| info.member.id == node).map(host_label).unwrap_or_default()
-    };
+    let host = |node| members.iter().find(|info| info.member.id == node).map_or_default(host_label);
     let port = other.port;
     let what = match path {
         PeerPath::By(relay, _) if presence != Presence::Answers => format!(

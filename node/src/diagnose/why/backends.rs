@@ -198,9 +198,9 @@ pub(super) async fn check_paths(
             _ => "direct".to_owned(),
         };
         let rtt = cluster.member(node).and_then(|it| it.rtt);
-        let rtt = rtt.map(|rtt| format!(", {}", format_millis(rtt))).unwrap_or_default();
+        let rtt = rtt.map_or_default(|rtt| format!(", {}", format_millis(rtt)));
         let mtu = all.iter().find_map(|it| shown.mtus.get(&it.endpoint.network.parse().ok()?));
-        let mtu = mtu.map(|mtu| format!(", MTU {mtu}")).unwrap_or_default();
+        let mtu = mtu.map_or_default(|mtu| format!(", MTU {mtu}"));
         steps.push(Step::ok("path", format!("{route}, {kind}{rtt}{mtu}, no loss")));
     }
     steps.dedup();
@@ -209,7 +209,7 @@ pub(super) async fn check_paths(
 
 async fn path_findings(cluster: &Cluster, node: NodeId, faults: &[Advice]) -> Vec<Finding> {
     let mut findings: Vec<_> = faults.iter().map(path_finding).collect();
-    let host = cluster.member(node).map(std::slice::from_ref).unwrap_or_default();
+    let host = cluster.member(node).map_or_default(std::slice::from_ref);
     explain_nat(&cluster.context.db, host, &mut findings).await;
     findings
 }

@@ -66,7 +66,7 @@ pub(super) async fn explain(checks: &Checks<'_>, name: &str) -> Option<Elsewhere
         (Some(own), Some(other)) if own != other => Some(format!(
             "That {name} belongs to project {other}, not to {own}. Check that {own} has started its own {name}.{} \
              If you do mean the other project:",
-            cluster.absent_host_advice().map(|it| format!(" {it}")).unwrap_or_default()
+            cluster.absent_host_advice().map_or_default(|it| format!(" {it}"))
         )),
         (Some(own), _) if is_in_project && listed => {
             Some(format!("Use only the {name} of project {own}."))

@@ -175,7 +175,7 @@ impl<'a> Subject<'a> {
         for member in &self.members {
             if let Some(list) = member.labels.rules(direction) {
                 let error = entries(list).find_map(|it| normalise(direction, it).err());
-                let error = error.map(|error| format!(" ({error})")).unwrap_or_default();
+                let error = error.map_or_default(|error| format!(" ({error})"));
                 origins.insert(format!("its label netnode.{direction} is {list:?}{error}"));
             }
             let (catalog, id) = (&self.cluster.catalog, member.network);

@@ -193,7 +193,7 @@ impl Daemon {
         let mut all = BTreeMap::new();
         for Local { network, netns: sandbox, .. } in self.locals.values() {
             let there = self.kernel.firewalls.get(&Netns::of_sandbox(sandbox));
-            let slots = there.map(firewall::slots).unwrap_or_default();
+            let slots = there.map_or_default(firewall::slots);
             let own =
                 self.used_addresses.iter().filter(|(on, _)| on == network).map(|(_, own)| *own);
             if !slots.is_empty() {
@@ -382,7 +382,7 @@ impl Daemon {
                 lifetime: Lifetime::Owner,
                 key: row.clone(),
                 operation: if value.is_some() { Operation::Upsert } else { Operation::Delete },
-                value: Arc::from(value.map(Vec::as_slice).unwrap_or_default()),
+                value: Arc::from(value.map_or_default(Vec::as_slice)),
             };
             // The write can fail, because a node refuses writes briefly after it starts. Record the row as published
             // only if the write succeeded.

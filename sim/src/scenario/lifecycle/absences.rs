@@ -77,7 +77,7 @@ fn remove_before_rows_arrive(lab: &mut Lab<'_>, Cast { remover, other }: Cast) -
     let cut = choose(lab, [Duration::from_millis(500), DETECTION_TIME]);
     lab.pass(cut)?;
     lab.world.heal();
-    let id = lab.world.host(other).map(|it| it.id).unwrap_or_default();
+    let id = lab.world.host(other).map_or_default(|it| it.id);
     lab.world.run_while(lab.world.now() + DETECTION_TIME, |world| {
         world
             .node(remover)

@@ -109,8 +109,7 @@ impl Lab<'_> {
 
     /// Takes over the scopes of the previous run, and leaves those without endpoints at once.
     pub(super) fn restore_endpoints(&mut self, host: usize) -> Outcome {
-        let scopes =
-            self.world.node(host).map(netdb_core::node::Node::networks).unwrap_or_default();
+        let scopes = self.world.node(host).map_or_default(netdb_core::node::Node::networks);
         let scopes = scopes.iter().filter_map(|it| Some((it.name.as_str().parse().ok()?, Time(0))));
         self.hosts[host].published = Published { scopes: scopes.collect(), ..Published::default() };
         self.publish_endpoints(host)?;

@@ -126,7 +126,7 @@ impl<'a> Sites<'a> {
     }
 
     fn id(&self, host: usize) -> NodeId {
-        self.world.host(host).map(|host| host.id).unwrap_or_default()
+        self.world.host(host).map_or_default(|host| host.id)
     }
 
     pub(super) fn run_for(&mut self, span: Duration) -> Outcome {

@@ -61,7 +61,7 @@ fn find_hash_mismatch(world: &World, name: &Name) -> Option<String> {
 /// Describes a writer from which a host and one of its peers have received different numbers of writes.
 fn describe_sync_gap(world: &World, name: &Name, host: usize) -> String {
     let of = |host: usize| -> BTreeMap<Writer, u64> {
-        world.node(host).map(|node| node.received(name)).unwrap_or_default().into_iter().collect()
+        world.node(host).map_or_default(|node| node.received(name)).into_iter().collect()
     };
     let own = of(host);
     for other in world.attached(name).into_iter().filter(|other| *other != host) {

@@ -67,6 +67,7 @@ fn services() -> Vec<Service> {
     own.into_iter().chain(upstreams).collect()
 }
 
+#[expect(clippy::unused_async_trait_impl, reason = "all methods of the trait read alike")]
 impl Stack for Nginx {
     async fn choose_host(&self, _: &Lab) -> usize {
         UPSTREAM_HOST

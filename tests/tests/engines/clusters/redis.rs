@@ -126,6 +126,7 @@ fn server(host: usize, name: String, settings: &str, flags: &str) -> Service {
     Service { host, name, script }
 }
 
+#[expect(clippy::unused_async_trait_impl, reason = "all methods of the trait read alike")]
 impl Stack for Sentinel {
     async fn choose_host(&self, lab: &Lab) -> usize {
         let master = master_name(lab).await.unwrap();
@@ -162,6 +163,7 @@ impl Stack for Sentinel {
     }
 }
 
+#[expect(clippy::unused_async_trait_impl, reason = "all methods of the trait read alike")]
 impl Stack for Cluster {
     /// Gives the second host its master back. Otherwise, its next outage would need no failover.
     async fn choose_host(&self, lab: &Lab) -> usize {

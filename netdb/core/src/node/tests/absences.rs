@@ -11,7 +11,7 @@ use crate::{
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
-const GIVEN_UP: Duration = Duration::from_secs(5 * 60);
+const GIVEN_UP: Duration = Duration::from_mins(5);
 
 fn cluster(count: usize) -> Net {
     let mut net = Net::with(count, |config| {

@@ -146,7 +146,7 @@ fn packets_with_unknown_keys_trigger_a_limited_number_of_key_exchanges() {
     }
     assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES));
     assert_eq!(net.node(0).stats().unproven_ignored, 60 - u64::from(keys::MAX_USELESS_EXCHANGES));
-    net.run(Duration::from_secs(5 * 60));
+    net.run(Duration::from_mins(5));
     announce(&mut net, 0, 1, Generation(1), Keyring::generate(&mut entropy(6)));
     net.run(Duration::from_secs(1));
     assert_eq!(asked(&net), u64::from(keys::MAX_USELESS_EXCHANGES) + 1);

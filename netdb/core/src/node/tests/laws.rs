@@ -223,7 +223,7 @@ proptest! {
         for node in 0..NODES {
             net.call(node, |node, now| node.mark_complete(now, &name("net"))).unwrap();
         }
-        net.until(Duration::from_secs(2 * 60), |net| {
+        net.until(Duration::from_mins(2), |net| {
             net.agree() && (0..NODES).all(|i| net.node(i).peers(&name("net")).len() == NODES)
         });
         net.run(Duration::from_secs(5));

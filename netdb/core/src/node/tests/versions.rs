@@ -63,8 +63,8 @@ fn the_cluster_adopts_a_version_after_all_nodes_support_it_for_a_while() {
     net.until(MINUTE, |net| net.values(2).len() == 1);
 
     // The agreed version must survive a restart of all nodes, and a joiner must learn it.
-    for index in 0..3 {
-        net.hosts[index].node = None;
+    for host in &mut net.hosts[..3] {
+        host.node = None;
     }
     net.start(1);
     net.run(MINUTE / 60);

@@ -97,7 +97,7 @@ fn a_mirror_that_has_caught_up_contains_own_writes_while_its_watch_overflows() {
         let (mirror, busy) = (table.mirror().await.unwrap(), table.clone());
         // This writer is never idle, so simulated time stands still and no late event becomes due.
         let writer = tokio::spawn(async move {
-            for round in 0.. {
+            for round in 0..=u32::MAX {
                 join_all((0..200).map(|key| busy.upsert(format!("busy/{key}"), &round))).await;
             }
         });

@@ -40,7 +40,7 @@ impl Generated {
         let header = text.lines().find_map(|line| line.strip_prefix(MARKER))?;
         let field = |name: &str| {
             let mut fields = header.split_whitespace().filter_map(|it| it.split_once('='));
-            fields.find(|it| it.0 == name).map(|it| it.1.to_owned()).unwrap_or_default()
+            fields.find(|it| it.0 == name).map_or_default(|it| it.1.to_owned())
         };
         let owner = Owner { project: field("project"), host: field("host"), host_id: field("id") };
         let body = text.lines().filter(|line| !line.starts_with(MARKER));

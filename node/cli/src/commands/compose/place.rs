@@ -133,7 +133,7 @@ impl Pending {
         is_dry_run: bool,
     ) -> Result<String, Failure> {
         let Self { owner, services, has_no_pins, target, inputs } = self;
-        let file = target.as_ref().map(|it| it.path.display().to_string()).unwrap_or_default();
+        let file = target.as_ref().map_or_default(|it| it.path.display().to_string());
         let optional = facts.project.services.iter().filter(|(_, it)| !it.profiles.is_empty());
         let row = Placement {
             project: owner.project.clone(),

@@ -116,7 +116,7 @@ fn find_unique<'a>(
 }
 
 pub(super) fn not_found(name: &str, network: Option<&str>) -> ClientError {
-    let place = network.map(|network| format!(" on network {network}")).unwrap_or_default();
+    let place = network.map_or_default(|network| format!(" on network {network}"));
     let message = format!("this host has no endpoint named {name:?}{place}");
     let hint = "run `netdbctl ps` to list the endpoints on this host";
     ClientError::Refused(Problem::new(Code::NotFound, message).with_hint(hint))

@@ -49,7 +49,7 @@ pub(in super::super) fn translate_ports(
     socket: &mut Socket,
     redirect: Option<&PortRedirect>,
 ) -> io::Result<()> {
-    let rules = redirect.map(port_rules).unwrap_or_default();
+    let rules = redirect.map_or_default(port_rules);
     put_table(socket, (V4.family, PORTS_TABLE), Hook::Prerouting, rules)
 }
 

@@ -160,7 +160,7 @@ impl Claims {
 
     /// Whether the claimants belong to several projects. A service without a project counts as its own project.
     pub(super) fn is_contested(&self) -> bool {
-        let first = self.iter().next().map(|(_, it)| it.owner()).unwrap_or_default();
+        let first = self.iter().next().map_or_default(|(_, it)| it.owner());
         self.iter().any(|(_, it)| !first.includes(it))
     }
 

@@ -130,7 +130,7 @@ fn exemptions() -> Vec<Rule> {
 
 impl DirectPort {
     fn key(&self) -> Vec<u8> {
-        let bound = self.address.map(|at| address(at.into())).unwrap_or_default();
+        let bound = self.address.map_or_default(|at| address(at.into()));
         [bound, encode_protocol(self.protocol), port(self.port)].concat()
     }
 }

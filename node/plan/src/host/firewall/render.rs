@@ -67,7 +67,7 @@ impl Firewall {
     pub fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         match self {
             Self::Host(host) => host.tables(links),
-            Self::Overlay(access) => access.as_ref().map(OverlayAccess::tables).unwrap_or_default(),
+            Self::Overlay(access) => access.as_ref().map_or_default(OverlayAccess::tables),
             Self::Sandbox(sandbox) => sandbox.tables(None, links),
         }
     }
@@ -77,7 +77,7 @@ impl SandboxFirewall {
     /// Renders the `inet` and `netdev` tables of a sandbox. `host` is set if the sandbox is the host's namespace, in
     /// which case the host's rules go into the same `inet` table.
     fn tables(&self, host: Option<&HostFirewall>, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
-        let mut packets = host.map(HostFirewall::inet_table).unwrap_or_default();
+        let mut packets = host.map_or_default(HostFirewall::inet_table);
         if self.has_virtual_addresses() {
             balance::render(self, host.is_some(), &mut packets);
         }

@@ -186,7 +186,7 @@ pub fn plan(
     seen: &Seen,
     now_s: u64,
 ) -> Plan {
-    let policies = wanted.map(Wanted::policies).unwrap_or_default();
+    let policies = wanted.map_or_default(Wanted::policies);
     let mut plan = Plan::default();
     plan.changes.extend(policies.difference(&seen.policies).copied().map(IpsecChange::AddPolicy));
     if wanted.is_none_or(|wanted| wanted.settled) {

@@ -98,7 +98,7 @@ impl Balances {
 
     /// The virtual addresses of a network.
     pub fn of(&self, network: NetworkId) -> Balance {
-        self.networks.get(&network).map(|network| network.balance.clone()).unwrap_or_default()
+        self.networks.get(&network).map_or_default(|network| network.balance.clone())
     }
 
     /// Inserts or updates an endpoint row, or removes it if `row` is `None`.

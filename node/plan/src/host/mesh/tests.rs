@@ -110,7 +110,7 @@ fn shown(mesh: &Mesh) -> Vec<(String, Vec<String>)> {
 /// Returns the IPv4 backends of the port that is published on all addresses.
 fn anywhere(mesh: &Mesh) -> Vec<String> {
     let mut all = shown(mesh).into_iter();
-    all.find(|(at, _)| at == "any").map(|(_, to)| to).unwrap_or_default()
+    all.find(|(at, _)| at == "any").map_or_default(|(_, to)| to)
 }
 
 #[test]

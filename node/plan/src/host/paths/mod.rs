@@ -344,7 +344,7 @@ impl Paths {
         let Some(tested) = self.tested.get_mut(&path) else { return };
         tested.running = None;
         let Some(found) = found else { return self.set_idle(now, path) };
-        let had = tested.fault.as_ref().map(|fault| fault.troubles).unwrap_or_default();
+        let had = tested.fault.as_ref().map_or_default(|fault| fault.troubles);
         if found.troubles.is_none() {
             tested.unconfirmed_faults = Troubles::default();
             self.changed |= tested.fault.take().is_some();

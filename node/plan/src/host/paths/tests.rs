@@ -58,10 +58,10 @@ impl Net {
             old: BTreeSet::new(),
             sent: vec![(0, 0); count],
         };
-        for host in 0..count {
-            let others = (0..count).filter(|other| *other != host);
+        for (own, host) in net.hosts.iter_mut().enumerate() {
+            let others = (0..count).filter(|other| *other != own);
             let paths = others.map(|other| (path(other), params)).collect();
-            net.hosts[host].handle_paths(Time::default(), &paths);
+            host.handle_paths(Time::default(), &paths);
         }
         net
     }

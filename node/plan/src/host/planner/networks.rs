@@ -156,7 +156,7 @@ impl Planner {
             plan.rivals.extend(network.rivals.clone());
             plan.moved.extend(&network.moved);
             if network.is_sealed {
-                let peers = self.tables.of(*id).map(Rows::peers).unwrap_or_default();
+                let peers = self.tables.of(*id).map_or_default(Rows::peers);
                 plan.sealed.insert(*id, ipsec::peers(self.host.node, &self.host.tunnels, peers));
             }
         }
@@ -225,7 +225,7 @@ impl Planner {
         own: &'a BTreeMap<EndpointId, EndpointRecord>,
     ) -> BTreeMap<Holder, Row<'a, EndpointRecord>> {
         let node = self.host.node;
-        let mut endpoints = self.tables.of(network).map(Rows::endpoints).unwrap_or_default();
+        let mut endpoints = self.tables.of(network).map_or_default(Rows::endpoints);
         for (id, record) in own {
             endpoints.insert((node, *id), Row { owner: node, live: true, record });
         }
@@ -247,7 +247,7 @@ impl Planner {
             port: self.host.vxlan_port,
             sealed_port: self.host.sealed_port,
             underlay_mtu: self.host.uplink_mtu,
-            peers: self.tables.of(id).map(Rows::peers).unwrap_or_default(),
+            peers: self.tables.of(id).map_or_default(Rows::peers),
             endpoints,
             attached: self.locals_on(id).map(|(id, local)| (id, local.attached())).collect(),
             heard: self.heard,

@@ -30,7 +30,8 @@ fn dockers_gateway() -> ContainerLink {
 fn plan(networks: &[u8], ipv6_exit: Option<NetworkId>, more: &[ContainerLink]) -> Redirects {
     let (overlays, mut links): (Vec<_>, Vec<_>) = networks.iter().copied().map(overlay).unzip();
     links.extend_from_slice(more);
-    Container { overlays, ipv6_exit, ports: Some(vec![80..=81]) }.redirects(&links)
+    let published = 80..=81;
+    Container { overlays, ipv6_exit, ports: Some(vec![published]) }.redirects(&links)
 }
 
 fn routes(redirects: &Redirects) -> Vec<String> {

@@ -217,7 +217,7 @@ impl Ledger {
 
     /// The current value for [`Row::free_bits`].
     pub(super) fn free_bits(&self, span: &Range<u128>) -> u8 {
-        u8::try_from(u128::BITS - self.free_in(span).leading_zeros()).unwrap_or(u8::MAX)
+        u8::try_from(self.free_in(span).bit_width()).unwrap_or(u8::MAX)
     }
 
     /// Counts the numbers that this node could allocate dynamically now.

@@ -430,7 +430,7 @@ impl Round {
 
 /// Whether a range may have `count` free numbers, according to the hint in its row.
 fn may_have_free(row: &Row, count: u128) -> bool {
-    u32::from(row.free_bits) >= u128::BITS - count.leading_zeros()
+    u32::from(row.free_bits) >= count.bit_width()
 }
 
 /// The holder of the first eligible range in `part` that may have a run of `run_len` free numbers.

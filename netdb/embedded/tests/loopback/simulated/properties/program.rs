@@ -130,7 +130,7 @@ impl Program {
             run: self.run,
             node: self.db.id(),
             row: (key.clone(), owner),
-            serial: Some(*serial).filter(|_| *kind != WriteKind::Delete),
+            serial: (*kind != WriteKind::Delete).then_some(*serial),
             stamp,
             replaced,
             expires: *kind == WriteKind::Expiring,

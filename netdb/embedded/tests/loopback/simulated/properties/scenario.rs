@@ -297,7 +297,7 @@ impl Scenario {
         // Any peer may serve the restarted node, so all peers must have the stable rows.
         self.cluster.converged().await;
         let churn = spawn_local(async move {
-            for row in 0.. {
+            for row in 0..=usize::MAX {
                 table.delete(format!("busy-{row}")).await.unwrap();
                 table.upsert(format!("busy-{}", row + BUSY_ROWS), "").await.unwrap();
                 sleep(CHURN_INTERVAL).await;

@@ -124,7 +124,7 @@ fn first(mesh: &Mesh, port: &PublishedPort, v4: bool) -> Vec<SocketAddr> {
 
 fn backs(mesh: &Mesh, bind: Bind, port: u16) -> Vec<SocketAddr> {
     let front = Front { bind, protocol: Protocol::Tcp, port, count: 1 };
-    mesh.published.get(&front).map(|backs| backs.iter().collect()).unwrap_or_default()
+    mesh.published.get(&front).map_or_default(|backs| backs.iter().collect())
 }
 
 /// The (service, port) pairs that a connection forwarded to `to` can reach.
