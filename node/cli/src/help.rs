@@ -463,9 +463,10 @@ Examples:
   netdbctl token rotate --expires 24h";
 
 pub(crate) const JOIN: &str = "\
-Prints a `netnode join` command that contains the join token and this host's
-address. Run that command on the new host. If netnode is installed as a systemd
-service, the command also starts the service. Keep the token secret.
+Prints a `netnode join` command with this host's address, and the join token. In
+a pipe, the token is part of the command. Run that command on the new host. If
+netnode is installed as a systemd service, the command also starts the service.
+Keep the token secret.
 
 Examples:
   netdbctl join

@@ -90,7 +90,7 @@ fn refer_to_daemon(error: clap::Error) -> clap::Error {
     let text = match typed(InvalidSubcommand).as_str() {
         "init" => "to create a cluster, run `netnode init` instead",
         _ if typed(InvalidArg).starts_with("ndb1-") => {
-            "to join a cluster, run `netnode join TOKEN ADDRESS` instead"
+            "to join a cluster, run `netnode join ADDRESS` instead"
         }
         _ => return error,
     };

@@ -41,7 +41,7 @@ async fn invalid_arguments_exit_with_a_usage_error() {
 async fn netdbctl_init_and_join_token_tell_the_user_to_run_the_netnode_binary_instead() {
     for (line, advice) in [
         ("netdbctl init", "`netnode init`"),
-        ("netdbctl join ndb1-abc 192.0.2.1", "`netnode join TOKEN"),
+        ("netdbctl join ndb1-abc 192.0.2.1", "`netnode join ADDRESS"),
     ] {
         let (code, _, error) = run_line(line).await;
         assert!(code == exit::USAGE && error.contains(advice), "{error}");

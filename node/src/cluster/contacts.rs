@@ -130,9 +130,9 @@ pub(crate) async fn resolve_all(
 
 /// Rejects a join token that was passed as an address, because resolving it would leak it to a DNS server.
 pub(crate) fn reject_tokens(peers: &[String]) -> Result<(), Failure> {
-    if peers.iter().any(|peer| peer.starts_with(TOKEN_PREFIX)) {
+    if peers.iter().any(|peer| peer.contains(TOKEN_PREFIX)) {
         let failure = Failure::new(
-            "expected an address but found a join token; the order is `netnode join TOKEN ADDRESS`",
+            "expected an address but found a join token; run `netnode join ADDRESS`, and enter the token when asked",
         );
         return Err(Failure { code: EXIT_USAGE, ..failure });
     }

@@ -60,7 +60,7 @@ use reload::LiveSettings;
 pub(crate) use waiting::serve_error_to_docker;
 
 /// The hint shown on a host that has not joined a cluster.
-const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an \
+const NO_CLUSTER_HINT: &str = "run `netnode init` to create a cluster, or `netnode join ADDRESS` to join an \
      existing cluster";
 
 /// The hint shown when an essential task has failed.
@@ -512,7 +512,7 @@ fn no_cluster_hint(state_dir: &Path, more: &str) -> String {
     }
     format!(
         "this host was in a cluster, but {} is missing; restore the state directory from a backup, or join the cluster \
-         again with `netnode join TOKEN ADDRESS`",
+         again with `netnode join ADDRESS`",
         StateEntry::Store
     )
 }

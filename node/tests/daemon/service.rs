@@ -53,7 +53,7 @@ fn service_without_a_cluster_waits_and_suggests_init_or_join() {
     let (manager, command) = managed(&host);
     host.spawn(command);
     let state = host.path("state").display().to_string();
-    let typed = "run `netnode init` to create a cluster, or `netnode join TOKEN ADDRESS` to join an existing cluster";
+    let typed = "run `netnode init` to create a cluster, or `netnode join ADDRESS` to join an existing cluster";
     hear(
         &manager,
         &format!(

@@ -112,7 +112,7 @@ fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
     rotate(&new);
     laptop.start();
     until_slowly("both say what to type", || {
-        [&laptop, &new].map(warnings).iter().all(|it| it.contains("netnode join TOKEN"))
+        [&laptop, &new].map(warnings).iter().all(|it| it.contains("netnode join ADDRESS"))
     });
     let advice = warnings(&new);
     assert!(advice.split(|c: char| !c.is_alphabetic()).all(|word| word != "leave"), "{advice}");
@@ -141,7 +141,7 @@ fn the_first_host_restored_from_an_old_backup_tells_the_user_how_to_rejoin_the_c
     founder.kill();
     fs::copy(&backup, &store).unwrap();
     founder.start();
-    let command = format!("netnode join TOKEN {}", address(&other));
+    let command = format!("netnode join {}", address(&other));
     until_slowly("it names the other host", || warnings(&founder).contains(&command));
     founder.once(&["join", &token(&other), &address(&other)]);
     until("it has caught up", || founder.ask(founder.client.network("of-n1")).is_ok());

@@ -51,7 +51,7 @@ async fn join_with_the_replace_flag_fails_if_the_named_host_is_up_or_unknown() {
     // Swapped arguments must be rejected, because resolving the token as a host name would leak it to a DNS server.
     let swapped = node.netnode(&["join", &peer, token]).await.unwrap().failed_with(2).unwrap();
     assert!(
-        swapped.stderr.contains("the order is `netnode join TOKEN ADDRESS`"),
+        swapped.stderr.contains("found a join token; run `netnode join ADDRESS`"),
         "{}",
         swapped.describe()
     );

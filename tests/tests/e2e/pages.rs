@@ -132,10 +132,16 @@ fn follow(step: &Step, hosts: &mut BTreeMap<&str, Host>, names: &mut Names) -> R
             "NO_COLOR=1 script -qec 'stty rows 50 cols {TERMINAL_COLUMNS}; {command}' /dev/null"
         );
     }
+    let mut output = &*step.output;
+    if let [prompt, rest @ ..] = output
+        && let Some(token) = prompt.strip_prefix("Join token: ")
+    {
+        (command, output) = (format!("echo {} | {command}", names.typed(token)), rest);
+    }
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let said = host.enter(&command)?;
-        if said.status == 0 && names.agree(&step.output, &said.lines) {
+        if said.status == 0 && names.agree(output, &said.lines) {
             return Ok(said.lines);
         }
         if !RETRIED_COMMANDS.iter().any(|word| command.contains(word)) || Instant::now() > deadline

@@ -187,7 +187,7 @@ impl Lab {
         let node = &self.engines.cluster.nodes[host];
         until("doctor says what to type", async || {
             let told = node.netdbctl(&["doctor"]).await?.stdout;
-            ensure!(told.contains("netnode join TOKEN"), "{told}");
+            ensure!(told.contains("netnode join ADDRESS"), "{told}");
             Ok(())
         })
         .await

@@ -182,12 +182,16 @@ pub(super) async fn join(client: &Client, io: &mut Io<'_>, json: bool) -> Result
     if json {
         return print_json(io, &token);
     }
-    writeln!(io.out, "netnode join {} {}", token.text, token.address)?;
+    // A person would paste the command into a shell, whose history keeps it.
+    let action = if io.terminal.width.is_some() {
+        writeln!(io.out, "netnode join {}\n{}", token.address, token.text)?;
+        "Run this command on the new host, and enter the token when asked. The command"
+    } else {
+        writeln!(io.out, "netnode join {} {}", token.text, token.address)?;
+        "Run this command on the new host. It"
+    };
     io.out.flush()?;
-    writeln!(
-        io.err,
-        "Run this command on the new host. It also starts the netnode service, if one is installed."
-    )?;
+    writeln!(io.err, "{action} also starts the netnode service, if one is installed.")?;
     if let Ok(address) = token.address.parse::<SocketAddr>()
         && client.wireguard().await.is_ok_and(|wireguard| wireguard.on)
     {

@@ -41,14 +41,14 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Option<Finding>, Stop
         (None, Some(address)) => format!(
             "this host is isolated: it does not recognise the host at {}, which appears to be in the same cluster. \
              If this host was offline or was restored from a backup, get a token with `netdbctl token show` on that \
-             host, then run `netnode join TOKEN {}` on this host",
+             host, then run `netnode join {}` on this host",
             address.ip(),
             as_argument(address)
         ),
         (None, None) if members.iter().any(|it| has_survivors(inputs, it)) => return Ok(None),
         (None, None) if (info.node.isolated || reach.is_isolated(db.id())) && !are_all_shut_down(inputs).await? => {
             "this host is isolated: no other host in the cluster is responding. If another host has changed its \
-             address, get a token with `netdbctl token show` on that host, then run `netnode join TOKEN ADDRESS` on \
+             address, get a token with `netdbctl token show` on that host, then run `netnode join ADDRESS` on \
              this host"
                 .to_owned()
         }

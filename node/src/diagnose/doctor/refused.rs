@@ -40,7 +40,7 @@ pub(super) fn describe(hosts: &str) -> String {
     // member list.
     format!(
         "this host is isolated: it was rejected by {hosts} as an unknown host. On whichever host was offline or was \
-         restored from a backup, run `netnode join TOKEN ADDRESS` with the other host's token and address. That \
+         restored from a backup, run `netnode join ADDRESS` with the other host's token and address. That \
          command also reports whether the host was evicted"
     )
 }
