@@ -146,8 +146,8 @@ pub struct Rejoined {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Leave {
-    /// Leave even if this host has the data of a service that other hosts use. Another host can then start the service
-    /// with old or empty data.
+    /// Leave even if this host has the only copy of the authority key, or the data of a service that other hosts use.
+    /// Another host can then start the service with old or empty data.
     pub force: bool,
 }
 

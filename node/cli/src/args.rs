@@ -193,7 +193,7 @@ pub(crate) enum Command {
         /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
-        /// Leave even if other hosts use a service whose data is on this host
+        /// Leave even if only this host has the authority key, or data that other hosts use
         #[arg(long)]
         force: bool,
         #[command(flatten)]

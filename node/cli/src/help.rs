@@ -479,7 +479,8 @@ remaining hosts replace the join token and the cluster key. To use this host
 again, you must join it to the cluster again.
 
 The command refuses while this host holds a service with data that other hosts
-use. Move the service first, or pass --force.
+use, or has the only copy of the authority key. Move them first, or pass
+--force.
 
 If the address ranges cannot be transferred within 15 seconds, the command
 prints a warning. You can recover them with `netdbctl ipam reclaim` on another

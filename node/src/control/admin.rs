@@ -243,7 +243,7 @@ pub(super) async fn leave(
 ) -> Result<Json<Left>, ApiError> {
     control.refuse_while_held()?;
     if !force {
-        super::held_services::check_none_is_needed(&control.db).await?;
+        super::leaving::check(&control).await?;
     }
     let subject = (Kind::Host, control.db.name().as_str(), None);
     control.record_event(subject, Action::Other, "leaving the cluster").await;

@@ -69,6 +69,8 @@ pub(super) enum HostRequest {
     /// Makes the queried host record its containers' current connections for policy learning, which suggests rules from
     /// observed traffic. The response is the number of observations for this network.
     Learned { network: String },
+    /// Whether the host has the authority key.
+    AuthorityKey,
 }
 
 /// An endpoint in a response, with a possibly truncated alias list.
@@ -143,6 +145,7 @@ async fn handle(control: &Control, request: Option<HostRequest>) -> Result<Reply
         HostRequest::Learned { network } => {
             encode_page([control.policies.learning.flush(&network).await?], false)
         }
+        HostRequest::AuthorityKey => encode_page([control.has_authority_key().await], false),
         HostRequest::Flows => encode_page(control.own_flows(), false),
         HostRequest::Spread => encode_page(control.propagation_histogram().await?, false),
         HostRequest::Report { have, from } => {

@@ -74,6 +74,22 @@ fn an_evicted_host_is_out_of_the_cluster_and_the_authority_key_can_move_to_anoth
 }
 
 #[test]
+fn a_host_leaves_with_the_authority_key_only_if_another_host_has_a_copy_or_none_remains() {
+    let mut one = Host::running("one");
+    let mut two = Host::joined("two", &one);
+    let refused = one.ctl("leave --yes");
+    assert!(refused.code != 0 && refused.err.contains("authority export"), "{refused:?}");
+    let exported = one.ctl_with("authority export", &mut Cursor::new("secret\n"), None);
+    let mut input = Cursor::new(format!("{}secret\n", exported.out));
+    assert_eq!(two.ctl_with("authority import", &mut input, None).code, 0);
+    one.ok("leave --yes");
+    assert!(one.ended().success());
+    until("the other host has left", || state(&two, "one") == "left");
+    two.ok("leave --yes");
+    assert!(two.ended().success());
+}
+
+#[test]
 fn key_and_passphrase_files_from_windows_are_accepted() {
     let host = Host::running("one");
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();

@@ -107,7 +107,7 @@ fn a_leaving_node_transfers_its_allocation_ranges_to_the_remaining_nodes() {
     let mut hosts = cluster(&["one", "two", "three"]);
     hosts[0].ok("network create web");
     let mut one = hosts.remove(0);
-    let left: Value = serde_json::from_str(&one.ok("leave --yes --json")).unwrap();
+    let left: Value = serde_json::from_str(&one.ok("leave --yes --force --json")).unwrap();
     assert!(one.ended().success(), "{}", one.log());
     assert_eq!((&left["ranges_left"], &left["warnings"]), (&0.into(), &Value::Array(vec![])));
     assert!(left["ranges_handed_over"].as_u64().unwrap() >= 4, "{left}");

@@ -106,7 +106,7 @@ fn offline_host_rejoins_after_its_only_known_peer_was_replaced() {
     laptop.kill();
     until_alive(&old, 1);
     let new = join(&lab, 2, &old);
-    old.ask(old.client.leave()).unwrap();
+    old.ask(old.client.force_leave()).unwrap();
     old.ended();
     new.create("overlay", "later", false);
     rotate(&new);

@@ -51,7 +51,7 @@ fn leaving_deletes_exactly_the_files_of_the_cluster() {
         return;
     };
     let before = read_files(&used.site.daemons[0]);
-    run(&used.site, 0, "leave --yes", 0, &[]);
+    run(&used.site, 0, "leave --yes --force", 0, &[]);
     used.site.daemons[0].ended();
     let after = read_files(&used.site.daemons[0]);
     assert!(!used.site.daemons[0].state("endpoints.json.spare").exists());

@@ -175,7 +175,7 @@ impl Lab {
         let (machine, node) =
             (&mut self.engines.machines[host], &mut self.engines.cluster.nodes[host]);
         machine.docker(&["rm", "--force", &format!("app-{host}")]).await.unwrap();
-        node.client().leave().await.unwrap();
+        node.client().force_leave().await.unwrap();
         node.wait_end().await.unwrap();
         machine.end("dockerd", Signal::SIGTERM).await.unwrap();
         fs::remove_dir_all(node.state_dir()).unwrap();

@@ -15,7 +15,7 @@ impl Client {
         self.call(op::LEAVE).await
     }
 
-    /// Like [`Self::leave`], even if this host has the data of a service that other hosts use.
+    /// Like [`Self::leave`], even if only this host has the authority key, or data that other hosts use.
     pub async fn force_leave(&self) -> Result<Left, ClientError> {
         self.call(op::LEAVE.query(&[("force", "true")])).await
     }

@@ -150,7 +150,7 @@ fn a_port_forwarded_host_is_reached_directly_on_its_lan_and_leave_warns_of_losin
     let work = join(&behind(&lab, office, "work", 4), "work", &token, "192.0.2.1");
     until_slowly("the LAN is used", || way(&pi, "nas") == "direct 192.168.1.2:7941");
     until_path(&pi, &work, "direct 192.0.2.");
-    let left = nas.ask(nas.client.leave()).unwrap();
+    let left = nas.ask(nas.client.force_leave()).unwrap();
     assert!(left.warnings.concat().contains("the only public host"), "{left:?}");
     until("doctor says what is missing", || {
         findings(&work)
