@@ -26,13 +26,10 @@ use tokio::{
 
 use crate::tasks;
 
-/// The maximum number of open connections, including watches.
-const MAX_CONNECTIONS: usize = 256;
-
 /// How long a client may take to send the head of a request, and be idle between two requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout for request headers on connections that exceed [`MAX_CONNECTIONS`].
+/// The timeout for request headers on connections that exceed [`Listen::MAX_CONNECTIONS`].
 const HEAD_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
 /// How long requests may take to finish once the daemon stops.
@@ -52,6 +49,8 @@ const MAX_REFUSED: usize = 16;
 pub trait Listen: Sized + Send + 'static {
     /// The listener's name in log and error messages.
     const NAME: &str;
+    /// The maximum number of open connections, including those with a streaming response.
+    const MAX_CONNECTIONS: usize = 256;
     /// Whether connections beyond the limit get an error response. Otherwise they wait in the listen backlog.
     const REFUSES_EXCESS: bool = true;
     /// If set, every client that has connected when the server stops is served, for up to this long. Otherwise,
@@ -107,7 +106,7 @@ pub async fn serve<L: Listen>(
     router: Router,
     mut stopping: signal::Receiver<bool>,
 ) {
-    let full = Router::new().fallback(|| async { connection_limit_error(L::NAME) });
+    let full = Router::new().fallback(|| async { connection_limit_error::<L>() });
     let mut connections = JoinSet::new();
     let mut refused = JoinSet::new();
     let (_open, never) = signal::channel(false);
@@ -121,12 +120,12 @@ pub async fn serve<L: Listen>(
     loop {
         let accepted = tokio::select! {
             () = stopped(&mut stopping) => break,
-            accepted = listener.accept(), if L::REFUSES_EXCESS || connections.len() < MAX_CONNECTIONS => accepted,
+            accepted = listener.accept(), if L::REFUSES_EXCESS || connections.len() < L::MAX_CONNECTIONS => accepted,
             Some(_) = connections.join_next() => continue,
             Some(_) = refused.join_next() => continue,
         };
         match accepted {
-            Ok(stream) if connections.len() < MAX_CONNECTIONS => {
+            Ok(stream) if connections.len() < L::MAX_CONNECTIONS => {
                 connections.spawn(handle(stream));
             }
             Ok(stream) if refused.len() < MAX_REFUSED => {
@@ -162,8 +161,9 @@ pub async fn stopped(stopping: &mut signal::Receiver<bool>) {
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
 
-fn connection_limit_error(name: &str) -> (StatusCode, Json<ErrorBody>) {
-    let message = format!("too many connections to {name} (the limit is {MAX_CONNECTIONS})");
+fn connection_limit_error<L: Listen>() -> (StatusCode, Json<ErrorBody>) {
+    let message =
+        format!("too many connections to {} (the limit is {})", L::NAME, L::MAX_CONNECTIONS);
     let error = Problem::new(Code::Full, message)
         .with_hint("close unused connections, such as running watches");
     let status = StatusCode::from_u16(error.code.status());

@@ -47,6 +47,7 @@ pub(super) async fn serve(
     State(control): State<Arc<Control>>,
     Path(driver): Path<String>,
 ) -> Result<Response, ApiError> {
+    let slot = control.streams.reserve()?;
     let name = parse_driver_name(&driver)?;
     let serving = control.endpoints.planning.register_driver(name.as_str()).ok_or_else(|| {
         let message =
@@ -63,7 +64,7 @@ pub(super) async fn serve(
         endpoints: BTreeMap::new(),
         is_synced: false,
     };
-    Ok(respond(source, Some(sse_event("driver", &DriverEvent::End))))
+    Ok(respond(slot, source, Some(sse_event("driver", &DriverEvent::End))))
 }
 
 /// Validates a driver name. Network records store it in place of an interface name, so the same limits apply.

@@ -52,11 +52,12 @@ pub(super) async fn follow(
     State(control): State<Arc<Control>>,
     Params(EventsQuery { since_s, once }): Params<EventsQuery>,
 ) -> Result<Response, ApiError> {
+    let slot = control.streams.reserve()?;
     let since_us = since_s.saturating_mul(1_000_000);
     let since_us = clock::now_us(&control.db).await.saturating_sub(since_us);
     let (cursors, sent) = (BTreeMap::new(), Instant::now());
     let source = EventStream { control, cursors, since_us, sent, is_first: true, once };
-    Ok(respond(source, Some(sse_event("end", &None::<HostEvent>))))
+    Ok(respond(slot, source, Some(sse_event("end", &None::<HostEvent>))))
 }
 
 impl Source for EventStream {

@@ -116,6 +116,7 @@ pub(crate) struct Control {
     last_probe_write: Arc<Mutex<Option<Instant>>>,
     /// Limits the number of concurrent bulk loads.
     loads: Arc<Semaphore>,
+    streams: stream::Streams,
     started: Instant,
     commands: mpsc::Sender<DaemonCommand>,
     /// Becomes true at shutdown, which ends streaming responses such as watches.
@@ -145,6 +146,7 @@ impl Control {
             diagnosis_cache: dashboard::report::DiagnosisCache::default(),
             last_probe_write: Arc::default(),
             loads: Arc::new(Semaphore::new(load::MAX_LOADS)),
+            streams: stream::Streams::new(),
             started,
             commands,
             stopping,

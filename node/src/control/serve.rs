@@ -28,6 +28,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Listen for ControlSocket {
     const NAME: &str = "the control socket";
+    /// Streams can take only half of the connections, so that containers still start.
+    const MAX_CONNECTIONS: usize = 2 * super::stream::MAX_STREAMS;
     type Stream = UnixStream;
     async fn accept(&mut self) -> io::Result<UnixStream> {
         Ok(self.listener.accept().await?.0)

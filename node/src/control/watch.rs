@@ -41,12 +41,13 @@ pub(super) async fn watch(
     State(control): State<Arc<Control>>,
     Params(query): Params<RowQuery>,
 ) -> Result<Response, ApiError> {
+    let slot = control.streams.reserve()?;
     let selection = control.select(&query).await?;
     let watch = control.db.watch(selection.filter.clone()).await?;
     let clock_offset_us = control.db.info().await?.node.clock_offset;
     let refreshed = Instant::now();
     let watching = WatchStream { control, watch, selection, refreshed, clock_offset_us };
-    Ok(respond(watching, Some(sse_event("end", &WatchEvent::End))))
+    Ok(respond(slot, watching, Some(sse_event("end", &WatchEvent::End))))
 }
 
 impl Source for WatchStream {

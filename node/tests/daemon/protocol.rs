@@ -73,7 +73,7 @@ fn idle_clients_block_neither_other_clients_nor_shutdown() {
 }
 
 /// The maximum number of concurrent API connections.
-const MAX_CONNECTIONS: usize = 256;
+const MAX_CONNECTIONS: usize = 512;
 
 #[test]
 fn connections_over_the_limit_are_rejected_until_a_slot_is_free() {
@@ -91,10 +91,29 @@ fn connections_over_the_limit_are_rejected_until_a_slot_is_free() {
         open.push(connect());
         host.ctl("status")
             .err
-            .contains("too many connections to the control socket (the limit is 256)")
+            .contains("too many connections to the control socket (the limit is 512)")
     });
     open.clear();
     until("connections are served again", || host.ctl("status").code == 0);
+}
+
+#[test]
+fn watches_up_to_their_limit_leave_connections_for_other_requests() {
+    let host = Host::running("a");
+    host.ok("scope attach blue --wait");
+    let watch = || {
+        let (mut stream, mut head) = (UnixStream::connect(host.socket()).unwrap(), [0; 512]);
+        write!(stream, "GET /v1/watch?network=blue&table=t HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        let length = stream.read(&mut head).unwrap();
+        let head = String::from_utf8_lossy(&head[..length]).into_owned();
+        if head.starts_with("HTTP/1.1 200") { Ok(stream) } else { Err(head) }
+    };
+    let mut open: Vec<_> = (0..256).map(|_| watch().unwrap()).collect();
+    let refusal = watch().unwrap_err();
+    assert!(refusal.contains("streams are open (the limit is 256)"), "{refusal}");
+    host.ok("status");
+    open.pop();
+    until("the closed watch has freed its place", || watch().is_ok());
 }
 
 #[test]
@@ -109,7 +128,7 @@ fn clients_that_stall_in_a_request_body_time_out() {
         let _ = write!(stream, "POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\n{{");
         stream
     };
-    let mut stalled: Vec<UnixStream> = (0..300).map(stall).collect();
+    let mut stalled: Vec<UnixStream> = (0..MAX_CONNECTIONS + 44).map(stall).collect();
     until("others are served", || host.ctl("status").code == 0);
     let mut answer = String::new();
     stalled[0].set_read_timeout(Some(Duration::from_mins(1))).unwrap();

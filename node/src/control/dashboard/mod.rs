@@ -97,6 +97,7 @@ pub(super) async fn open(
     State(control): State<Arc<Control>>,
     JsonBody(OpenDashboard { port }): JsonBody<OpenDashboard>,
 ) -> Result<Response, ApiError> {
+    let slot = control.streams.reserve()?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         let message = format!("failed to open the dashboard on 127.0.0.1:{port}: {error}");
         Problem::new(Code::Conflict, message)
@@ -112,7 +113,7 @@ pub(super) async fn open(
     // The server shuts down when `closed` becomes true, so its handle is not needed.
     let _ = Server::start(listener, router(control.clone(), &secret), closed);
     control.record_event((Kind::Cluster, "dashboard", None), Action::Opened, "opened").await;
-    Ok(respond(Session { control, url, close }, None))
+    Ok(respond(slot, Session { control, url, close }, None))
 }
 
 /// Routes the static assets and the read-only API.
