@@ -18,12 +18,12 @@ use netnode_api::{
 use netnode_runtime::{lock, state_dir::StateEntry};
 
 use super::{fallbacks::Fallback, state_file::remove_file, systemd};
-use crate::settings::{Resolved, Settings, SettingsError, Sources, file_line, table};
+use crate::settings::{
+    Resolved, Settings, SettingsError, Sources, access_settings, file_line, table,
+};
 
 /// The size of the lock file in the releases that maintain the copy. Earlier releases write fewer bytes.
 const LOCK_FILE_BYTES: u64 = 11;
-/// The settings that grant access. An edit that is not in force may have been meant to restrict them.
-const ACCESS_SETTINGS: [&str; 3] = ["host_access", "socket_group", "listen"];
 
 const SAVE_COPY: Fallback = Fallback::note(
     Cause::Disk,
@@ -128,11 +128,11 @@ impl ConfigFile {
         };
         let value = |name| table::find(name).and_then(|setting| (setting.get)(settings));
         let values =
-            ACCESS_SETTINGS.map(|name| file_line(name, value(name).or(Some(String::new()))));
+            access_settings().map(|name| file_line(name, value(name).or(Some(String::new()))));
         Some(format!(
             "the edited configuration file is not in force: {problem}. netnode uses the last valid settings, \
-             including {}. {remedy}",
-            values.join(", ")
+             with {}. {remedy}",
+            values.collect::<Vec<_>>().join(", ")
         ))
     }
 }
@@ -140,7 +140,7 @@ impl ConfigFile {
 /// Loads the copy with this process's flags and variables. Deletes the copy if an earlier release has run since it was
 /// saved, because this process is about to overwrite the evidence in the lock file.
 fn load_copy(sources: &Sources, copy: &Path) -> Option<Resolved> {
-    let saved = Sources { config: Some(copy.to_owned()), ..sources.clone() }.resolve().ok()?;
+    let saved = sources.resolve_last_valid(copy).ok()?;
     let has_old_lock =
         |dir: &Path| Some(fs::metadata(dir.join(StateEntry::Lock)).ok()?.len() != LOCK_FILE_BYTES);
     // The earlier release may have run with the `state_dir` of the edited file.

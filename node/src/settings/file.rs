@@ -9,8 +9,12 @@ use std::{
 };
 
 use netnode_api::text_input;
+use serde::Deserialize as _;
 use strsim::levenshtein;
-use toml::{Spanned, Value};
+use toml::{
+    Spanned, Value,
+    de::{DeString, DeTable, ValueDeserializer},
+};
 
 use super::{
     Assignment, Origin, Problem, SettingsError, invisible,
@@ -25,24 +29,58 @@ pub(super) fn read(
     path: &Path,
     problems: &mut Vec<Problem>,
 ) -> Result<(String, Vec<Assignment>), SettingsError> {
-    let unreadable = |error| SettingsError::Unreadable { path: path.into(), error };
-    let unusable = |what: String| unreadable(io::Error::other(what));
-    let mut content = Vec::new();
-    let file = File::open(path).map_err(unreadable)?;
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).map_err(unreadable)?;
-    if content.len() as u64 > MAX_FILE_BYTES {
-        return Err(unusable(format!("the file is larger than {MAX_FILE_BYTES} bytes")));
-    }
-    let content = text_input::decode(&content).map_err(unreadable)?;
-    let content = normalise_line_endings(&content);
+    let content = read_text(path)?;
     let values: BTreeMap<Spanned<String>, Value> = toml::from_str(&content).map_err(|error| {
         let line = error.span().and_then(|at| content.lines().nth(line_number(&content, at) - 1));
         let unseen = line.and_then(invisible::describe_in_line);
         SettingsError::Syntax { path: path.into(), error: Box::new(error), unseen }
     })?;
+    let given = assignments((path, &content), values, problems);
+    Ok((content, given))
+}
+
+/// Returns the assignments that are legible in a file with mistakes.
+pub(super) fn salvage(path: &Path) -> Vec<Assignment> {
+    let content = read_text(path).unwrap_or_default();
+    let (table, errors) = DeTable::parse_recoverable(&content);
+    let errors: Vec<_> = errors.iter().filter_map(toml::de::Error::span).collect();
+    // The parser guesses what a malformed line means, and keeps the first of two lines with one key.
+    let is_intact = |key: &Spanned<DeString<'_>>, value: Range<usize>| {
+        let rest = content.get(value.end..).unwrap_or_default();
+        let lines = key.span().start..=value.end + rest.find('\n').unwrap_or(rest.len());
+        errors.iter().all(|at| {
+            let quoted = content.get(at.clone()).unwrap_or_default().trim_matches(['"', '\'']);
+            !lines.contains(&at.start) && quoted != key.get_ref()
+        })
+    };
+    let intact = table.into_inner().into_iter().filter(|(key, value)| is_intact(key, value.span()));
+    let values = intact.filter_map(|(key, value)| {
+        let value = Value::deserialize(ValueDeserializer::from(value)).ok()?;
+        Some((Spanned::new(key.span(), key.into_inner().into_owned()), value))
+    });
+    assignments((path, &content), values.collect(), &mut Vec::new())
+}
+
+fn read_text(path: &Path) -> Result<String, SettingsError> {
+    let unreadable = |error| SettingsError::Unreadable { path: path.into(), error };
+    let mut content = Vec::new();
+    let file = File::open(path).map_err(unreadable)?;
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut content).map_err(unreadable)?;
+    if content.len() as u64 > MAX_FILE_BYTES {
+        let what = format!("the file is larger than {MAX_FILE_BYTES} bytes");
+        return Err(unreadable(io::Error::other(what)));
+    }
+    Ok(normalise_line_endings(&text_input::decode(&content).map_err(unreadable)?))
+}
+
+fn assignments(
+    (path, content): (&Path, &str),
+    values: BTreeMap<Spanned<String>, Value>,
+    problems: &mut Vec<Problem>,
+) -> Vec<Assignment> {
     let mut given = Vec::new();
     for (key, value) in values {
-        let line = line_number(&content, key.span());
+        let line = line_number(content, key.span());
         let origin = Origin::File { path: path.display().to_string(), line };
         let key = key.into_inner();
         let Some(setting) = table::find(&key) else {
@@ -58,7 +96,7 @@ pub(super) fn read(
             problems.push(Problem { setting: key, text: value.to_string(), origin, what });
         }
     }
-    Ok((content, given))
+    given
 }
 
 fn line_number(content: &str, span: Range<usize>) -> usize {

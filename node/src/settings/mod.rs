@@ -14,6 +14,7 @@ mod group;
 mod host_access;
 mod invisible;
 mod labels;
+mod last_valid;
 mod open_ports;
 mod saved;
 mod show;
@@ -48,6 +49,7 @@ pub(crate) use group::{UnknownGroup, find_group};
 pub use host_access::NetworkSelection;
 pub(crate) use invisible::escape_message;
 pub use labels::Labels;
+pub(crate) use last_valid::access_settings;
 pub use netnode_api::settings::Origin;
 pub use open_ports::OpenPorts;
 pub(crate) use saved::Saved;
@@ -390,7 +392,15 @@ impl Sources {
     pub fn resolve(&self) -> Result<Resolved, SettingsError> {
         let mut problems = Vec::new();
         let read = self.file().map(|path| file::read(path, &mut problems));
-        let (file_text, mut given) = read.transpose()?.unwrap_or_default();
+        self.merge(read.transpose()?.unwrap_or_default(), problems)
+    }
+
+    /// Merges the text and the assignments of a file with the other sources.
+    fn merge(
+        &self,
+        (file_text, mut given): (String, Vec<Assignment>),
+        mut problems: Vec<Problem>,
+    ) -> Result<Resolved, SettingsError> {
         let configured = given.iter().filter(|it| saved::NAMES.contains(&it.setting.name));
         let configured = configured.cloned().collect();
         let mut warnings = Vec::new();

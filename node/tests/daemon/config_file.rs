@@ -44,18 +44,27 @@ fn assert_rejected(host: &mut Host, adjust: impl FnOnce(&mut Command) -> &mut Co
 }
 
 #[test]
-fn the_service_starts_with_its_last_valid_settings_and_reports_the_mistake() {
+fn the_service_starts_with_its_last_valid_settings_and_only_the_access_in_the_edited_file() {
     let mut host = with_copy();
-    for (mistake, reason) in [
-        (BROKEN.as_bytes(), "line 1, column 15"),
-        (b"log_levl = 1", "did you mean log_level?"),
-        (b"socket_group = 'no-such-group'", "no-such-group does not exist"),
-        (&vec![0; 2 << 20], "the file is larger"),
+    let (closed, lines) = ("host_access = \"\"", |mistake| format!("{mistake}\n{VALID}"));
+    for (mistake, reason, access) in [
+        (BROKEN.to_owned(), "line 1, column 15", closed),
+        ("log_level = debug".to_owned(), "line 1, column 13", closed),
+        ("\0".repeat(2 << 20), "the file is larger", closed),
+        (format!("{VALID} except blog"), "line 1", closed),
+        (format!("{VALID}\nhost_access = []"), "line 2", closed),
+        (lines("mtu =\nwireguard_relay = 'off'"), "line 1", "wireguard_relay = \"off\""),
+        (lines("mtu =\nlabels = 'core'"), "line 1", "labels = \"core\""),
+        (lines("log_level = debug"), "line 1, column 13", VALID),
+        (lines("log_level = 'debug"), "line 1, column 19", VALID),
+        (lines("log_levl = 1"), "did you mean log_level?", VALID),
+        (lines("socket_group = 'no-such-group'"), "no-such-group does not exist", VALID),
+        ("host_access = [\n'blog',\n]\nmtu =".to_owned(), "line 4", "host_access = \"blog\""),
     ] {
         edit(&host, mistake);
         start(&mut host);
         let status = host.ctl("status").out;
-        let parts = [FAULT, reason, VALID, "socket_group = \"\"", "listen = \"127."];
+        let parts = [FAULT, reason, access, "socket_group = \"\"", "listen = \"127."];
         assert!(parts.iter().all(|part| status.contains(part)), "{status}");
         assert!(host.log().contains(FAULT));
         host.stop();
