@@ -113,18 +113,22 @@ impl ConfigFile {
         }
     }
 
-    /// Describes why the file on disk is not in force, if it is invalid or the daemon runs with the copy.
+    /// Describes why the file on disk is not in force, if it is invalid or the daemon runs with the copy, or which of its
+    /// values don't work.
     pub(crate) fn fault(&self) -> Option<String> {
         // A pipe can't be read twice, and opening it could block.
         let is_special = |path: &PathBuf| path.exists() && !path.is_file() && !path.is_dir();
-        let error = (!self.sources.file().is_some_and(is_special)).then(|| self.read().err());
+        let read = (!self.sources.file().is_some_and(is_special)).then(|| self.read());
         let Active { settings, is_from_copy } = &*lock(&self.active);
-        let (problem, remedy) = match error.flatten() {
-            Some(error) => (error.summary(), "Correct the file, then restart netnode"),
-            None if *is_from_copy => {
+        let (problem, remedy) = match read {
+            Some(Err(error)) => (error.summary(), "Correct the file, then restart netnode"),
+            _ if *is_from_copy => {
                 ("it was invalid when netnode started".to_owned(), "Restart netnode to apply it")
             }
-            None => return None,
+            read => {
+                let error = read?.ok()?.check_spelling().err()?.summary();
+                return Some(format!("a setting doesn't work: {error}. Then restart netnode"));
+            }
         };
         let value = |name| table::find(name).and_then(|setting| (setting.get)(settings));
         let values =

@@ -18,6 +18,7 @@ mod last_valid;
 mod open_ports;
 mod saved;
 mod show;
+mod spelling;
 pub mod table;
 #[cfg(test)]
 mod tests;
@@ -270,6 +271,8 @@ pub struct Resolved {
     pub warnings: Vec<String>,
     /// The settings whose values were corrected automatically, such as a subnet pool with host bits set.
     corrected: Vec<Problem>,
+    /// The values that parse, but don't work as they are spelt.
+    misspelt: BTreeMap<&'static str, Problem>,
     file_text: String,
     /// The values that `netnode init` or `netnode join` has saved, even if another source overrides them.
     saved: Vec<Assignment>,
@@ -296,6 +299,12 @@ impl Resolved {
     pub fn check_founding(&self) -> Result<(), SettingsError> {
         let corrected = self.corrected.clone();
         if corrected.is_empty() { Ok(()) } else { Err(SettingsError::Problems(corrected)) }
+    }
+
+    /// Checks that every value works as it is spelt. The daemon starts regardless.
+    pub(crate) fn check_spelling(&self) -> Result<(), SettingsError> {
+        let problems: Vec<_> = self.misspelt.values().cloned().collect();
+        if problems.is_empty() { Ok(()) } else { Err(SettingsError::Problems(problems)) }
     }
 
     /// Replaces the settings after a reload. For each setting in `names`, also copies the record of its source (flag,
@@ -468,7 +477,7 @@ fn apply(
 ) -> Resolved {
     let mut settings = Settings::of_profile(Profile::default());
     let (mut origins, mut corrected) = (BTreeMap::new(), Vec::new());
-    let mut spellings = BTreeMap::new();
+    let (mut spellings, mut misspelt) = (BTreeMap::new(), BTreeMap::new());
     let (profile, others): (Vec<_>, Vec<_>) =
         given.into_iter().partition(|given| given.setting.name == "profile");
     let last = profile.len();
@@ -489,6 +498,11 @@ fn apply(
             warnings.push(format!("{} ({}): {unseen}", given.name, given.origin));
         }
         let Assignment { setting, name, text, origin } = given;
+        misspelt.remove(setting.name);
+        if let Some(what) = spelling::mistake(setting, &text) {
+            let (text, origin) = (text.clone(), origin.clone());
+            misspelt.insert(setting.name, Problem { setting: name.clone(), text, origin, what });
+        }
         spellings.insert(setting.name, name);
         origins.insert(setting.name, origin.clone());
         if let Some(what) = text::pool_correction(setting.name, &text) {
@@ -499,8 +513,19 @@ fn apply(
             corrected.push(problem);
         }
     }
+    warnings.extend(misspelt.values().map(Problem::to_string));
     let (file_text, saved, configured) = Default::default();
-    Resolved { settings, origins, spellings, warnings, corrected, file_text, saved, configured }
+    Resolved {
+        settings,
+        origins,
+        spellings,
+        warnings,
+        corrected,
+        misspelt,
+        file_text,
+        saved,
+        configured,
+    }
 }
 
 /// The valid range of `takeover_after`, which must exceed the time needed to detect a partition.

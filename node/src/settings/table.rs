@@ -1,7 +1,7 @@
 //! The definitions of all settings. Each setting can be given as a flag, an environment variable or a key in the
 //! configuration file. `config show` and configuration reloads use the same definitions.
 
-use super::{Settings, VARIABLE_PREFIX, text::SettingValue};
+use super::{Settings, VARIABLE_PREFIX, spelling::without_unix_scheme, text::SettingValue};
 
 /// The definition of a setting.
 #[derive(Debug)]
@@ -255,7 +255,14 @@ pub const SETTINGS: &[Setting] = &[
     setting!(DOCKER false "docker_plugin" "PATH" docker_plugin,
         "Path of the Docker plugin socket, whose file name determines the driver name. The plugin is disabled by \
          default, but the systemd service sets this to /run/docker/plugins/netnode.sock"),
-    setting!(DOCKER false "docker_engine" "PATH" docker_engine, "Path of the Docker Engine socket"),
+    Setting {
+        set: |settings, text| {
+            settings.docker_engine = SettingValue::read(without_unix_scheme(text))?;
+            Ok(())
+        },
+        ..setting!(DOCKER false "docker_engine" "PATH" docker_engine,
+            "Path of the Docker Engine socket, optionally after `unix://`")
+    },
     setting!(KEYS true "key_rotation" "TIME|never" node.key_rotation,
         "Interval between automatic rotations of the cluster key"),
     setting!(KEYS true "key_retire_after" "TIME" node.key_retire_after,

@@ -51,6 +51,8 @@ pub enum LogFormat {
     Json,
 }
 
+pub(super) const LOG_LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+
 /// A log level, or a list of `target=level` directives in `tracing` syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLevel(String);
@@ -74,12 +76,13 @@ impl SettingValue for LogLevel {
     fn read(text: &str) -> Result<Self, String> {
         // Check a single word against the known levels. `EnvFilter` would accept any word as a target name, which would
         // hide a mistyped level.
-        let levels = ["off", "error", "warn", "info", "debug", "trace"];
         let bare = !text.contains(['=', ',']);
-        let known = !bare || levels.contains(&text);
+        let known = !bare || LOG_LEVELS.contains(&text);
         match EnvFilter::builder().parse(text) {
             Ok(_) if known => Ok(Self(text.to_owned())),
-            _ => Err(format!("expected {}, or a list of target=level pairs", levels.join(", "))),
+            _ => {
+                Err(format!("expected {}, or a list of target=level pairs", LOG_LEVELS.join(", ")))
+            }
         }
     }
     fn show(&self) -> Option<String> {

@@ -72,6 +72,18 @@ fn the_service_starts_with_its_last_valid_settings_and_only_the_access_in_the_ed
 }
 
 #[test]
+fn a_value_that_does_not_work_fails_the_check_but_not_the_service() {
+    let mut host = with_copy();
+    edit(&host, "labels = 'zone = a'\ndocker_engine = 'unix:///run/docker.sock'");
+    assert_rejected(&mut host, |it| it.args(["config", "check"]));
+    start(&mut host);
+    let doctor = host.ctl("doctor");
+    assert!(doctor.code != 0 && doctor.out.contains("edge,zone=a"), "{doctor:?}");
+    let shown = service(&host).args(["config", "show"]).output().unwrap().stdout;
+    assert!(String::from_utf8(shown).unwrap().contains("docker_engine = \"/run/docker.sock\""));
+}
+
+#[test]
 fn the_fault_lasts_until_the_corrected_file_is_loaded() {
     let mut host = with_copy();
     edit(&host, BROKEN);
