@@ -203,10 +203,16 @@ pub(crate) fn label_notes(name: &str, labels: &Labels) -> Vec<Note> {
         |label: &&String| KNOWN_LABELS.contains(&label.as_str()) || intended_label(label).is_some();
     let unknown = netnode_labels(labels).map(|(label, _)| label).filter(|label| !is_known(label));
     let unknown = unknown.map(|label| {
-        Note::warning(format!(
-            "unknown label {label}; the supported labels are {}",
-            KNOWN_LABELS.join(", ")
-        ))
+        let spelling = label.trim().to_ascii_lowercase().replace('_', "-");
+        match KNOWN_LABELS.into_iter().find(|known| known.replace('_', "-") == spelling) {
+            Some(known) => {
+                Note::fault(format!("the label {label:?} has no effect; write it as {known}"))
+            }
+            None => Note::warning(format!(
+                "unknown label {label}; the supported labels are {}",
+                KNOWN_LABELS.join(", ")
+            )),
+        }
     });
     let invalid = netnode_labels(labels).filter_map(|(label, value)| {
         let expected = match label.as_str() {
@@ -251,10 +257,12 @@ pub(crate) fn compose_service(labels: &Labels) -> Option<&String> {
     compose_label(labels, COMPOSE_SERVICE)
 }
 
-/// The `netnode.*` labels that have a non-empty value, and all policy labels.
+/// The `netnode.*` labels in any letter case that have a non-empty value, and all policy labels.
 pub(crate) fn netnode_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
     labels.iter().filter(|(label, value)| {
-        (label.starts_with("netnode.") && !value.is_empty()) || intended_label(label).is_some()
+        let prefix = label.trim_start().split_once('.').map(|(prefix, _)| prefix);
+        (prefix.is_some_and(|it| it.eq_ignore_ascii_case("netnode")) && !value.is_empty())
+            || intended_label(label).is_some()
     })
 }
 
@@ -372,5 +380,15 @@ mod tests {
         assert_eq!(message(&[(PREFER_LOCAL_LABEL, "True"), (VOLUMES_LABEL, "per-host")]), None);
         assert!(message(&[(PREFER_LOCAL_LABEL, "local")]).unwrap().ends_with("true or false"));
         assert!(message(&[(VOLUMES_LABEL, "yes")]).unwrap().ends_with("per-host or shared"));
+    }
+
+    #[test]
+    fn a_label_in_another_spelling_is_a_fault_and_opens_no_port() {
+        for key in ["Netnode.Publish", "netnode.PUBLISH", "netnode.publish "] {
+            let labels = Labels::from([(key.into(), "80:80".into())]);
+            let what = format!("the label {key:?} has no effect; write it as netnode.publish");
+            assert_eq!(label_notes("web", &labels), [Note::fault(what)]);
+            assert!(service_spec("web", &labels).is_none());
+        }
     }
 }
