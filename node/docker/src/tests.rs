@@ -169,9 +169,18 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
 }
 
 #[tokio::test]
-async fn a_container_that_starts_before_dockers_api_is_blocked_if_any_table_has_a_rule() {
-    use crate::containers::access::{Joining, Policies};
-    for (table, is_blocked) in [("kept-policy-rules", true), ("policy-rules", true), ("x", false)] {
+async fn a_container_that_starts_before_dockers_api_is_blocked_unless_it_is_known_to_have_no_rule()
+{
+    use crate::{
+        containers::access::{Joining, Policies},
+        engine::ApiState,
+    };
+    for (api, table, is_blocked) in [
+        (ApiState::Starting, "kept-policy-rules", true),
+        (ApiState::Starting, "policy-rules", true),
+        (ApiState::Starting, "x", false),
+        (ApiState::Unreachable, "x", true),
+    ] {
         let (_folder, config) = host();
         let mut overlay = linked_network();
         overlay.settings.driver = "overlay".to_owned();
@@ -198,8 +207,7 @@ async fn a_container_that_starts_before_dockers_api_is_blocked_if_any_table_has_
         };
         let join = json!({ "NetworkID": "d1", "EndpointID": "e1", "SandboxKey": "/sandbox" });
         let (join, endpoint) = (serde_json::from_value(join).unwrap(), Endpoint::default());
-        let (policies, joining) =
-            (Policies::default(), Joining { container: None, is_serving: false });
+        let (policies, joining) = (Policies::default(), Joining { container: None, api });
         let policy = tokio::select! {
             never = daemon => never,
             policy = policies.admit(&env, &join, &endpoint, &joining) => policy.unwrap(),

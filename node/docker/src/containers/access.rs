@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::{
     containers::deploy_labels::DeployLabels,
-    engine::{Container, ContainerSummary, PING_TIMEOUT},
+    engine::{ApiState, Container, ContainerSummary},
     env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
@@ -40,19 +40,18 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The result of asking Docker's API about a joining endpoint.
 pub(crate) struct Joining {
     pub(crate) container: Option<ContainerSummary>,
-    /// Whether the API answers at all.
-    pub(crate) is_serving: bool,
+    pub(crate) api: ApiState,
 }
 
 impl Joining {
     pub(crate) async fn look_up(env: &Env, join: &Join) -> Self {
-        let is_serving = env.engine.is_serving(PING_TIMEOUT).await;
-        let container = if is_serving {
+        let api = env.engine.api_state().await;
+        let container = if api == ApiState::Serving {
             timeout(LOOKUP_TIMEOUT, joining_container(env, join)).await.ok().flatten()
         } else {
             None
         };
-        Self { container, is_serving }
+        Self { container, api }
     }
 }
 
@@ -70,7 +69,7 @@ impl Policies {
         env: &Env,
         join: &Join,
         endpoint: &Endpoint,
-        Joining { container, is_serving }: &Joining,
+        Joining { container, api }: &Joining,
     ) -> Result<Option<EndpointPolicy>> {
         let key = endpoint_key(&join.endpoint_id);
         let policy = if let Some(container) = container {
@@ -89,7 +88,7 @@ impl Policies {
             }
             policy
         } else if env.state.is_overlay(&join.network_id)
-            && (*is_serving || may_have_rules(env, endpoint).await?)
+            && (*api != ApiState::Starting || may_have_rules(env, endpoint).await?)
         {
             let note = "all traffic is dropped until netnode can read the container's labels from Docker. If \
                         this persists, check the `docker_engine` setting";

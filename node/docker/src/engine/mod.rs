@@ -42,7 +42,7 @@ pub(crate) use objects::{
 /// The network that Docker creates for the outbound traffic of a plugin's containers.
 pub(crate) const GATEWAY_NETWORK: &str = "docker_gwbridge";
 /// How long a request waits for an engine that may still be starting.
-pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// The request timeout. It is long because inspecting a starting container blocks until the container has started.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
@@ -64,6 +64,16 @@ pub(crate) enum EngineError {
     NotUnderstood(#[from] serde_json::Error),
 }
 
+/// The state of Docker's API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ApiState {
+    Serving,
+    /// The engine accepts connections, but doesn't respond until it has restarted the containers that ran before.
+    Starting,
+    /// Nothing listens on the socket. If Docker calls the plugin nevertheless, the socket is the wrong one.
+    Unreachable,
+}
+
 /// A client for this host's Docker Engine.
 #[derive(Debug, Default)]
 pub(crate) struct Engine {
@@ -80,13 +90,16 @@ impl Engine {
         Self { socket: socket.to_owned(), ..Self::default() }
     }
 
-    /// Whether Docker serves its API. A starting engine accepts connections, but doesn't respond yet.
-    pub(crate) async fn is_serving(&self, within: Duration) -> bool {
-        self.is_up.load(Ordering::Relaxed)
-            || matches!(
-                timeout(within, self.exchange(Method::GET, "/_ping", None)).await,
-                Ok(Ok(_))
-            )
+    /// Finds out whether Docker serves its API.
+    pub(crate) async fn api_state(&self) -> ApiState {
+        if self.is_up.load(Ordering::Relaxed) {
+            return ApiState::Serving;
+        }
+        match timeout(PING_TIMEOUT, self.exchange(Method::GET, "/_ping", None)).await {
+            Ok(Ok(_)) => ApiState::Serving,
+            Ok(Err(_)) => ApiState::Unreachable,
+            Err(_) => ApiState::Starting,
+        }
     }
 
     /// The DNS settings of containers that have no `dns:` key.

@@ -16,7 +16,7 @@ use netnode_lifecycle::{
 use netnode_runtime::lock;
 
 use crate::{
-    engine::PING_TIMEOUT,
+    engine::ApiState,
     env::Env,
     error::{CallError, Result, if_found, retry_while_exists},
     networks::{
@@ -280,7 +280,7 @@ impl Registry {
 /// Rebuilds the record of a network that was lost with the state file.
 async fn recover(env: &Env, id: &DockerId) -> Result<StoredNetwork> {
     // A starting engine serves its API only after it has started its containers, so waiting would delay them all.
-    if !env.engine.is_serving(PING_TIMEOUT).await {
+    if env.engine.api_state().await != ApiState::Serving {
         return Err(UNKNOWN_AT_BOOT.to_owned().into());
     }
     let spec = env.engine.network(id).await?.spec;
