@@ -14,7 +14,7 @@ use super::{
 /// The time within which the watchdog fires, and within which Docker stops waiting for a missing plugin.
 const TIMEOUTS: Duration = Duration::from_mins(3);
 const MISTAKES: [&str; 3] =
-    ["host_access = *", "log_levl = \"debug\"", "socket_group = \"nosuch\""];
+    ["log_level = debug", "log_levl = \"debug\"", "socket_group = \"nosuch\""];
 /// The state files to damage, in addition to `endpoints.json`.
 const STATE_FILES: [&str; 6] = [
     "docker.json",
@@ -113,7 +113,7 @@ impl Outage {
             Self::Kill => signal("KILL"),
             Self::Freeze => signal("STOP"),
             Self::BrokenConfig(line) => format!(
-                "echo '{line}' >{CONFIG_FILE} && ! systemctl reload netnode && systemctl restart netnode"
+                "echo '{line}' >>{CONFIG_FILE} && ! systemctl reload netnode && systemctl restart netnode"
             ),
             Self::BrokenConfigWithoutCopy => format!(
                 "echo mistake >{CONFIG_FILE} && rm -f /var/lib/netnode/last-valid.toml && systemctl restart netnode"
