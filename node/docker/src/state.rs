@@ -49,7 +49,7 @@ pub(crate) struct StoredState {
     pub(crate) inherited: Option<Inherited>,
 }
 
-/// What ran on this host before it was upgraded, and therefore keeps working as it did.
+/// The projects and services that ran on this host before its upgrade, and therefore keep working as they did.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Inherited {

@@ -11,7 +11,7 @@ use super::{Choice, HostRow, shell_word};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Instance {
-    /// What is held.
+    /// The kind of thing that is held.
     pub kind: InstanceKind,
     /// The name of the Compose project. It is empty for a container outside Compose.
     pub project: String,
@@ -51,7 +51,7 @@ pub struct Instance {
     pub names: Option<BTreeSet<String>>,
 }
 
-/// What an [`Instance`] holds.
+/// The kind of thing that an [`Instance`] holds.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]

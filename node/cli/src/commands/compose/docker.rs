@@ -25,11 +25,11 @@ pub(super) type Drivers = BTreeMap<String, String>;
 pub(super) struct Storage {
     /// The names of the project's volumes that exist.
     pub(super) volumes: BTreeSet<String>,
-    /// Those among them that are known to be empty. Docker creates a volume even for a container that it can't start.
+    /// The volumes that are known to be empty. Docker creates a volume even for a container that it can't start.
     pub(super) empty_volumes: BTreeSet<String>,
     /// The services that have a container, running or not.
     pub(super) services: BTreeSet<String>,
-    /// Those among them with a container that has run.
+    /// The services with a container that has run.
     pub(super) started: BTreeSet<String>,
     pub(super) with_anonymous_volume: BTreeSet<String>,
 }

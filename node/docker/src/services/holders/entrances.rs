@@ -13,8 +13,8 @@ use crate::{
     },
 };
 
-/// The maximum number of [`entrances`] in a row.
-const MAX_ENTRANCES: usize = 16;
+/// The maximum number of [`entrances`] in a row, which leaves room for rules after the 64 ports of a service.
+const MAX_ENTRANCES: usize = 128;
 
 /// The ports and the Traefik rules through which every host leads to a container with these labels.
 pub(super) fn entrances(labels: &Labels) -> BTreeSet<String> {
@@ -37,6 +37,8 @@ mod tests {
         };
         let rule = ("traefik.http.routers.site.rule", "Host(`a`)");
         assert_eq!(count(&[(PUBLISH_LABEL, "8080:80, 81:80@host"), rule]), 2);
+        let ports: Vec<_> = (1..=64).map(|port| format!("{port}:80")).collect();
+        assert_eq!(count(&[(PUBLISH_LABEL, &ports.join(",")), rule]), 65);
         assert_eq!(count(&[rule, ("traefik.http.routers.site.service", "api@internal")]), 0);
     }
 }
