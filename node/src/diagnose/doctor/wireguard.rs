@@ -2,17 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
 use netdb::{MemberInfo, MemberState, NodeId, Stopped, may_name};
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::wireguard::{Announcement, DEFAULT_PORT, Detour, PairState, PeerPath, Stage};
 
 use super::{Inputs, fault, reach, warning};
 use crate::{
-    cluster::members::{host_label, host_list, host_name},
+    cluster::{
+        members::{host_label, host_list, host_name},
+        rpc,
+    },
     diagnose::probe::is_port_open,
     wireguard::{LinkStatus, WireGuard},
 };
+
+/// The maximum number of hosts whose ports are tested at once. Each test needs a file descriptor.
+const MAX_PORT_TESTS: usize = 128;
 
 /// Reports an unavailable WireGuard interface or a duplicate of this host. `netdbctl status` also shows these
 /// faults.
@@ -64,10 +69,10 @@ async fn running_outside(
         let at = address(info);
         may_name(own, at.ip()) && !taken.contains(&at)
     };
-    let tests = silent.into_iter().filter(may_test).map(async |info| {
-        is_port_open(address(info), reach::CONNECT_TIMEOUT).await.then_some(info.member.id)
-    });
-    join_all(tests).await.into_iter().flatten().collect()
+    let targets = silent.into_iter().filter(may_test).map(|info| (info.member.id, address(info)));
+    let test = |(_, at)| is_port_open(at, reach::CONNECT_TIMEOUT);
+    let tested = rpc::ask_all(targets, MAX_PORT_TESTS, test).await;
+    tested.into_iter().filter_map(|((id, _), is_open)| is_open.then_some(id)).collect()
 }
 
 /// Reports relayed and broken WireGuard paths.
