@@ -76,11 +76,13 @@ pub(crate) fn body<T: DeserializeOwned>(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<T, ApiError> {
     let bytes = body.map_err(|rejection| {
-        let code = match rejection.status() {
-            StatusCode::PAYLOAD_TOO_LARGE => Code::TooLarge,
-            _ => Code::Invalid,
+        let (code, reason) = match rejection.status() {
+            StatusCode::PAYLOAD_TOO_LARGE => {
+                (Code::TooLarge, format!("the limit is {} bytes", super::MAX_BODY))
+            }
+            _ => (Code::Invalid, rejection.body_text()),
         };
-        Problem::new(code, format!("failed to read the request body: {}", rejection.body_text()))
+        Problem::new(code, format!("failed to read the request body: {reason}"))
     })?;
     let text = if bytes.is_empty() { b"{}" } else { bytes.as_ref() };
     let text = text.strip_prefix(BOM.as_bytes()).unwrap_or(text);

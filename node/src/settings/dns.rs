@@ -50,7 +50,7 @@ impl SettingValue for Domain {
         };
         if text.len() > MAX_DOMAIN_LEN || !text.split('.').all(is_label) {
             return Err(format!(
-                "expected a domain name of at most {MAX_DOMAIN_LEN} bytes, for example netnode.internal"
+                "expected a domain name of at most {MAX_DOMAIN_LEN} bytes, and {MAX_LABEL} between dots, for example netnode.internal"
             ));
         }
         Ok(Self(text.to_ascii_lowercase()))

@@ -236,17 +236,17 @@ impl Config {
 
     /// The container's bandwidth limits. Adds a warning to `warnings` for each limit that cannot be enforced.
     pub(super) fn bandwidth(&self, warnings: &mut Vec<String>) -> Bandwidth {
-        let mut limit =
-            |own: u64, of_network: u64| {
-                let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
-                // Kubernetes allows limits of up to a petabit per second, so a limit that is too high causes only a
-                // warning. A limit that is too low is a mistake, which the daemon rejects.
-                let is_too_high = bps > *Bandwidth::RATES_BPS.end();
-                warnings.extend(is_too_high.then(|| {
-                    format!("a bandwidth limit of {bps} bit/s is too high to be enforced")
+        let mut limit = |own: u64, of_network: u64| {
+            let bps = [own, of_network].into_iter().find(|bps| *bps > 0)?;
+            // Kubernetes allows limits of up to a petabit per second, so a limit that is too high causes only a
+            // warning. A limit that is too low is a mistake, which the daemon rejects.
+            let is_too_high = bps > *Bandwidth::RATES_BPS.end();
+            warnings.extend(is_too_high.then(|| {
+                    let most = Bandwidth::RATES_BPS.end();
+                    format!("a bandwidth limit of {bps} bit/s is too high to be enforced; the maximum is {most}")
                 }));
-                (!is_too_high).then_some(bps)
-            };
+            (!is_too_high).then_some(bps)
+        };
         let Rates { ingress, egress } = self.runtime.bandwidth;
         Bandwidth {
             ingress_bps: limit(ingress, self.ingress_rate),

@@ -23,8 +23,7 @@ use crate::{
 
 /// The label with the paths of a container's Compose files, separated by commas.
 const CONFIG_FILES_LABEL: &str = "com.docker.compose.project.config_files";
-/// The maximum number of Compose files to read per project, and the maximum bytes per file.
-const MAX_FILES: usize = 8;
+/// The maximum number of bytes to read per file.
 const MAX_BYTES: u64 = 1 << 20;
 /// The maximum nesting of collections. The parser slows down with every level.
 const MAX_DEPTH: usize = 256;
@@ -62,7 +61,7 @@ impl DeployLabels {
         if !lock(&self.0).contains_key(container) {
             let (service, files) = (service.clone(), files.clone());
             let reading = spawn_blocking(move || {
-                let texts = files.split(',').take(MAX_FILES).filter_map(read);
+                let texts = files.split(',').filter_map(read);
                 texts.flat_map(|text| misplaced_labels(&text, &service)).collect()
             });
             let found = timeout(READ_TIMEOUT, reading).await.ok().and_then(Result::ok);
