@@ -26,11 +26,7 @@ impl Binaries {
         if let Some(named) = env::var_os(BINARIES_ENV) {
             return Self::within(Path::new(&named));
         }
-        // The test executable is at `target/PROFILE/deps/TEST`, so the programs are in the parent of its directory.
-        let test = env::current_exe().context("finding this program")?;
-        let profile =
-            test.parent().and_then(Path::parent).context("finding the build directory")?;
-        Self::within(profile)
+        Self::within(&build_directory()?)
     }
 
     /// Uses the programs in the directory of the given netnode binary, without checking that netdbctl exists. This is
@@ -53,6 +49,15 @@ impl Binaries {
         };
         Ok(Self { netnode: program("netnode")?, netdbctl: program("netdbctl")? })
     }
+}
+
+/// The directory in which Cargo has put the programs of the running test's build. The test is somewhere below it.
+pub fn build_directory() -> Result<PathBuf> {
+    let test = env::current_exe().context("finding this program")?;
+    let found = test.ancestors().find(|it| it.join("netnode").is_file()).map(Path::to_owned);
+    found.context(
+        "netnode is missing: run `cargo build`, or `cargo xtask test`, which does that first",
+    )
 }
 
 #[cfg(test)]

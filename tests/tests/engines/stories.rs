@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use netdb_tests::{
     agreement::wait_agreed,
+    binaries::build_directory,
     command::run,
     effort::few_or_many,
     engines::{Engines, Machine},
@@ -122,9 +123,7 @@ fn seeds() -> RangeInclusive<usize> {
 
 async fn story(seed: usize) -> Result<Story> {
     // The simulator comes from this build, even if `$NETDB_BINARIES` names the programs of a release.
-    let test = env::current_exe()?;
-    let build = test.parent().and_then(Path::parent).context("finding the build directory")?;
-    let mut simulator = Command::new(build.join("netdb-sim"));
+    let mut simulator = Command::new(build_directory()?.join("netdb-sim"));
     simulator.args(["story", "--seed", &seed.to_string(), "--nodes", "2"]);
     let story: Story = serde_json::from_str(&run(&mut simulator).await?.succeeded()?.stdout)?;
     ensure!(!story.steps.is_empty(), "seed {seed} has no steps");

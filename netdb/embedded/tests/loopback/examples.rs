@@ -2,15 +2,16 @@
 
 use std::{path::PathBuf, process::Command};
 
-/// Returns the path of an example's binary. Cargo builds the examples with the tests, and puts them in `../examples`
-/// relative to the test binary's directory.
+/// Returns the path of an example's binary. Cargo builds the examples with the tests, and puts them in the folder
+/// `examples` of a directory above the test binary.
 fn example(name: &str) -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    test.parent().unwrap().parent().unwrap().join("examples").join(name)
+    let mut candidates = test.ancestors().map(|it| it.join("examples").join(name));
+    candidates.find(|it| it.is_file()).expect("built by `cargo test`")
 }
 
 fn run(name: &str, expected: &[&str]) {
-    let output = Command::new(example(name)).output().expect("built by `cargo test`");
+    let output = Command::new(example(name)).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}\n{errors}");

@@ -31,8 +31,7 @@ impl Program {
     pub(super) fn find() -> io::Result<Self> {
         // After an upgrade, the kernel appends " (deleted)" only to the file's name.
         let running = env::current_exe().unwrap_or_default();
-        // Cargo puts tests into a subdirectory beside the programs.
-        let own = running.ancestors().skip(1).find(|directory| !directory.ends_with("deps"));
+        let own = running.parent();
         let search_path = env::var_os("PATH").unwrap_or_default();
         let directories = own.map(Path::to_owned).into_iter().chain(env::split_paths(&search_path));
         let mut found = directories.filter(|it| it.is_absolute()).filter_map(|it| Self::at(&it));
