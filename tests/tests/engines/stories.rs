@@ -3,9 +3,7 @@
 //! `netdb-sim story` prints the steps of a seed, and the state that the model predicts on each host after each step.
 //! `NETDB_SEED=N` replays only that seed.
 
-use std::{
-    collections::BTreeSet, env, fmt::Write, ops::RangeInclusive, path::Path, time::Duration,
-};
+use std::{collections::BTreeSet, env, fmt::Write, ops::RangeInclusive, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use netdb_tests::{

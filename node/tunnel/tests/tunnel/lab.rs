@@ -1,9 +1,9 @@
 //! Hosts on one switch, each with a userspace tunnel. Dropping a host ends its process.
 
 use std::{
-    fs,
+    env, fs,
     net::{IpAddr, Ipv4Addr, SocketAddr},
-    os::fd::AsRawFd,
+    os::{fd::AsRawFd, unix::fs::symlink},
     path::PathBuf,
     thread,
     time::{Duration, Instant},
@@ -35,6 +35,7 @@ pub(crate) fn hosts<const N: usize>(test: &str) -> Option<(Namespaces, [Host; N]
         skips::left_out(test, &why);
         return None;
     }
+    install_program();
     let namespaces = Namespaces::new().unwrap();
     let switch = namespaces.make("switch").unwrap();
     by_hand(&switch, "ip link add switch up type bridge").unwrap();
@@ -47,6 +48,13 @@ pub(crate) fn hosts<const N: usize>(test: &str) -> Option<(Namespaces, [Host; N]
         Host::new(number, namespace)
     });
     Some((namespaces, hosts))
+}
+
+/// Links the tunnel's program beside this test, where a package puts it beside the daemon.
+fn install_program() {
+    let link = env::current_exe().unwrap().with_file_name("netnode-tunnel");
+    let linked = symlink(env!("CARGO_BIN_EXE_netnode-tunnel"), &link);
+    assert!(link.is_file(), "{}: {linked:?}", link.display());
 }
 
 /// Makes two hosts peers, of which only the first knows an endpoint, and waits until they reach each other.
