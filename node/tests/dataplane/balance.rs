@@ -313,7 +313,7 @@ fn backends_on_a_failed_node_keep_tcp_connections_but_get_no_new_ones() {
         until("it is with another", || flow.poll().is_ok_and(|said| name(&said) == "api-2"));
     }
     site.lab.set_connected(0, true);
-    assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));
+    calls.iter_mut().try_for_each(Call::resumes).unwrap();
     site.daemons[0].start();
     site.until_served_by(&["api-1", "api-2"]);
     assert!(calls.iter_mut().all(|call| call.goes_on().is_ok()));

@@ -88,6 +88,13 @@ impl Call {
         self.stream.write_all(b"?")?;
         self.stream.read_exact(&mut [0])
     }
+
+    /// Like [`Self::goes_on`], after a link was cut. WireGuard then dials again, with pauses of up to 17 s.
+    pub(crate) fn resumes(&mut self) -> io::Result<()> {
+        self.stream.set_read_timeout(Some(Duration::from_mins(1)))?;
+        self.goes_on()?;
+        self.stream.set_read_timeout(Some(CLIENT_TIMEOUT))
+    }
 }
 
 /// A UDP client that keeps its port.
