@@ -288,7 +288,7 @@ fn engine_response(path: &str, labels: &Value) -> Option<Value> {
     })
 }
 
-fn node_response(path: &str) -> Option<Value> {
+pub(crate) fn node_response(path: &str) -> Option<Value> {
     if path == paths::STATUS {
         return Some(json!({
             "version": "", "node": "a1", "name": "h1", "cluster": "", "address": "", "generation": 1,
@@ -303,7 +303,7 @@ fn node_response(path: &str) -> Option<Value> {
 }
 
 /// Serves JSON on a socket. A path without a response gets a stream that stays open and empty.
-fn serve(socket: &Path, respond: fn(&str) -> Option<Value>) -> JoinHandle<()> {
+pub(crate) fn serve(socket: &Path, respond: fn(&str) -> Option<Value>) -> JoinHandle<()> {
     serve_on(UnixListener::bind(socket).unwrap(), respond)
 }
 

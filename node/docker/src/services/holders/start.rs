@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
-use netnode_api::compose::{Instance, InstanceKind, OnHost, Placement, Projects, VOLUMES_LABEL};
+use netnode_api::{
+    client::ClientError,
+    compose::{Instance, InstanceKind, InstanceOrigin, OnHost, Placement, Projects, VOLUMES_LABEL},
+};
 use netnode_lifecycle::service_names;
 use netnode_runtime::{lock, timers::Retry};
 use tokio::time::{Instant, sleep};
@@ -78,15 +81,19 @@ impl Holders {
         instances: &[Instance],
         rows: &[Instance],
     ) -> Result<()> {
+        for row in rows {
+            let Err(error) = env.node.store(&env.local_node().await?.id, row).await else {
+                continue;
+            };
+            if row.kind == InstanceKind::Data && row.origin == InstanceOrigin::Starting {
+                return Err(unrecorded_refusal(row, &error).into());
+            }
+            // A full disk must not keep the holder down. The review writes the row again.
+            tracing::debug!(%error, "failed to record a starting container");
+        }
         if !instances.is_empty() {
             let keys = instances.iter().map(Instance::key).collect();
             lock(&self.admitted).insert(endpoint.to_owned(), (keys, Instant::now()));
-        }
-        for row in rows {
-            // A full disk must not keep the container down. The review writes the row again.
-            if let Err(error) = env.node.store(&env.local_node().await?.id, row).await {
-                tracing::debug!(%error, "failed to record a starting container");
-            }
         }
         Ok(())
     }
@@ -200,6 +207,14 @@ fn data_refusal(local: &Instance, holder: &OnHost<Instance>, data: Option<&Data>
     )
 }
 
+fn unrecorded_refusal(local: &Instance, error: &ClientError) -> String {
+    format!(
+        "failed to record that {} has its data on this host: {error}. Without that record, another host could start \
+         the service with empty data. Correct the error, and start the container again",
+        local.shown_service()
+    )
+}
+
 fn label_refusal(local: &Instance, holder: &OnHost<Instance>) -> String {
     format!(
         "the label {SERVICE_LABEL}={} belongs to project {} on {}, whose requests would be shared with this container. \
@@ -220,4 +235,23 @@ fn placement_refusal((project, service): (&str, &str), hosts: &[&OnHost<Placemen
          override file that the command writes",
         hosts.join(", ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::tests::{host, node_response, serve};
+
+    #[tokio::test]
+    async fn only_a_first_start_is_refused_if_its_row_cannot_be_stored() {
+        let (_folder, config) = host();
+        serve(&config.node, |path| node_response(path).or(Some(json!("not a receipt"))));
+        let (env, holders) = (Env::new(config), Holders::new());
+        for (origin, starts) in [(InstanceOrigin::Starting, false), (InstanceOrigin::Start, true)] {
+            let rows = [Instance { origin, ..Instance::default() }];
+            assert_eq!(holders.record_start(&env, "e1", &rows, &rows).await.is_ok(), starts);
+        }
+    }
 }
