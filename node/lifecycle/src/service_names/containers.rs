@@ -132,7 +132,12 @@ fn of_idle(
     if !row.is_removed {
         (row.is_removed, row.removed_us) = (true, now_us);
     }
-    row.is_lasting &= !is_released;
+    // A failed start leaves its container behind. A container that has gone may have written data before any review.
+    let has_failed = row.origin == InstanceOrigin::Starting && !containers.is_empty();
+    row.is_lasting &= !is_released && !has_failed;
+    if row.is_lasting {
+        row = having_run(row);
+    }
     let own = OnHost { record: row, ..stored.clone() };
     let is_recreated = !containers.is_empty() && own.record.origin != InstanceOrigin::Starting;
     let is_kept = match projects.holder_over(&own) {

@@ -34,7 +34,7 @@ pub fn admit<'a>(
     let row = match stored {
         Some(stored) => Instance { networks, network_names, host_project, rank, ..stored.clone() },
         None if local.predates_rule() => own.record,
-        None => Instance { origin: InstanceOrigin::Starting, is_lasting: false, ..own.record },
+        None => Instance { origin: InstanceOrigin::Starting, ..own.record },
     };
     Ok(Some(row).filter(|row| stored != Some(row)))
 }

@@ -140,7 +140,7 @@ fn removed_containers_from_before_the_upgrade_keep_each_others_rows_only_for_an_
 }
 
 #[test]
-fn a_container_that_never_ran_holds_nothing() {
+fn a_container_holds_nothing_if_it_is_known_never_to_have_run() {
     let mut all = projects(&[]);
     let starting = admit(&all, &db(0, true), NOW).unwrap().unwrap();
     apply(&mut all, vec![Write::Instance("a".into(), starting)]);
@@ -148,6 +148,8 @@ fn a_container_that_never_ran_holds_nothing() {
     let admitted = Host { starting: [db(0, true).key()].into(), ..created.clone() };
     assert_eq!(review(&mut all, &admitted).unwrap().origin, Starting);
     assert_eq!(review(&mut all.clone(), &created), None);
+    let unseen = review(&mut all.clone(), &host(&[])).unwrap();
+    assert!(unseen.is_lasting && unseen.origin == Start, "{unseen:?}");
     assert_eq!(review(&mut all, &host(&[(Activity::Running, db(0, true))])), Some(db(NOW, true)));
 }
 
