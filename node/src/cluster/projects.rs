@@ -19,6 +19,7 @@ pub(crate) async fn read(db: &NetDb) -> Result<Projects, Stopped> {
         ..Projects::default()
     };
     all.placements.retain(|it| !it.is_lost);
+    all.restore_decisions(&records(db).await?);
     all.restore_originals();
     Ok(all)
 }

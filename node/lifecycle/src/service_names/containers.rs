@@ -76,9 +76,14 @@ pub fn record(projects: &Projects, host: &Host, now_us: i64) -> Vec<Write> {
         wanted.insert(key, with_other_hosts(projects, own));
     }
     forget_oldest_removed(&mut wanted);
-    let gone = stored.iter().filter(|(key, _)| !wanted.contains_key(*key));
-    let mut writes: Vec<_> =
-        gone.map(|(_, row)| Write::EraseInstance(host.id.clone(), row.record.clone())).collect();
+    let mut writes = Vec::new();
+    for (_, OnHost { record, .. }) in stored.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
+        // The command goes first. Left behind, it would apply to the host's next instance.
+        if record.choice.at_us != 0 {
+            writes.push(Write::EraseDecision(host.id.clone(), record.into()));
+        }
+        writes.push(Write::EraseInstance(host.id.clone(), record.clone()));
+    }
     wanted.retain(|key, row| stored.get(key).is_none_or(|it| it.record != *row));
     writes.extend(wanted.into_values().map(|row| Write::Instance(host.id.clone(), row)));
     writes.extend(adopt_choices(projects, &host.id));

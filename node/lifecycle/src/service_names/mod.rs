@@ -19,7 +19,7 @@ mod starts;
 #[cfg(test)]
 mod tests;
 
-use netnode_api::compose::{Instance, Participation};
+use netnode_api::compose::{Decision, Instance, Participation};
 
 pub use self::{
     commands::{Command, Refusal, Target, command, needed_elsewhere},
@@ -37,4 +37,8 @@ pub enum Write {
     Instance(HostId, Instance),
     /// Delete that record.
     EraseInstance(HostId, Instance),
+    /// Store the record of a command.
+    Decision(HostId, Decision),
+    /// Delete that record, if it exists.
+    EraseDecision(HostId, Decision),
 }

@@ -67,6 +67,7 @@ fn apply(all: &mut Projects, writes: Vec<Write>) -> Option<Instance> {
                 let is_stored = matches!(write, Write::Instance(..));
                 all.instances.extend(is_stored.then(|| on("a", row.clone())));
             }
+            Write::Decision(..) | Write::EraseDecision(..) => {}
         }
     }
     all.own_instance(&db(0, true)).map(|it| it.record.clone())

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use netdb_gossip_core::identity::Name;
-use netnode_api::compose::{HostRow, Instance, Participation, Projects};
+use netnode_api::compose::{Decision, HostRow, Instance, Participation, Projects};
 use netnode_lifecycle::service_names::{Activity, Write};
 
 use super::{
@@ -80,6 +80,7 @@ impl<'a> Lab<'a> {
     /// A host's view of the rows.
     pub(super) fn projects(&self, host: usize) -> Projects {
         let (mut all, own) = (Projects::default(), host.to_string());
+        let mut decisions = Vec::new();
         for entry in self.world.rows_of(host, &self.scope).values() {
             let key = String::from_utf8_lossy(&entry.row.key);
             let value = entry.value.as_deref().unwrap_or_default();
@@ -87,9 +88,11 @@ impl<'a> Lab<'a> {
                 Participation::TABLE => all.participants.extend(on_host(&key, value, &own)),
                 Instance::TABLE => all.instances.extend(on_host(&key, value, &own)),
                 Instance::LABEL_TABLE => all.label_uses.extend(on_host(&key, value, &own)),
+                Decision::TABLE => decisions.extend(on_host(&key, value, &own)),
                 _ => {}
             }
         }
+        all.restore_decisions(&decisions);
         all.restore_originals();
         all
     }
@@ -103,6 +106,8 @@ impl<'a> Lab<'a> {
             match write {
                 Write::Participation(_, row) => self.set_row(host, &row, true)?,
                 Write::Instance(_, row) => self.set_row(host, &row, true)?,
+                Write::Decision(_, row) => self.set_row(host, &row, true)?,
+                Write::EraseDecision(_, row) => self.set_row(host, &row, false)?,
                 Write::EraseInstance(_, row) => {
                     self.hosts[host].predates_rule = false;
                     self.set_row(host, &row, false)?;

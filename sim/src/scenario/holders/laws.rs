@@ -117,15 +117,15 @@ impl History {
     }
 
     /// A restored host that can't reach the others replaces its later row. It can thereby revive a rank that it has
-    /// given up, or forget a command. A holder keeps the names only if a copy remembers its rank.
+    /// given up, or delete the row that a command applies to. A holder that wasn't promoted keeps the names only if a
+    /// copy remembers its rank.
     pub(super) fn wrote_apart(&mut self, host: usize, is_erased: bool) {
         if self.restored != Some(host) {
             return;
         }
         let is_forgotten = match self.promise {
-            Some(Promise::Held(it) | Promise::Promoted(it)) if it == host => {
-                is_erased || self.copies.is_empty()
-            }
+            Some(Promise::Promoted(it)) if it == host => is_erased,
+            Some(Promise::Held(it)) if it == host => is_erased || self.copies.is_empty(),
             Some(Promise::Held(_) | Promise::Free) | None => self.has_restored_row || is_erased,
             Some(Promise::Promoted(_)) => false,
             Some(Promise::Everywhere) => true,

@@ -261,6 +261,8 @@ impl Lab<'_> {
             Write::Participation(of, row) => self.set_row(host, &of, &row, true),
             Write::Instance(of, row) => self.set_row(host, &of, &row, true),
             Write::EraseInstance(of, row) => self.set_row(host, &of, &row, false),
+            Write::Decision(of, row) => self.set_row(host, &of, &row, true),
+            Write::EraseDecision(of, row) => self.set_row(host, &of, &row, false),
         })
     }
 }

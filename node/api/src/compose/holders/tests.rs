@@ -1,7 +1,7 @@
 //! Tests of the ranking of instances.
 
 use super::*;
-use crate::compose::Participation;
+use crate::compose::{Decision, Participation};
 
 fn is_copy(all: &Projects, local: &Instance) -> bool {
     all.names_of_copy(local).is_some()
@@ -21,6 +21,15 @@ fn projects(instances: &[(&str, Instance)]) -> Projects {
         ..OnHost::default()
     };
     Projects { instances: instances.iter().map(on).collect(), ..Projects::default() }
+}
+
+#[test]
+fn a_promotion_outlasts_the_row_that_a_restored_host_has_written_since() {
+    let mut all = projects(&[("a", db("n", 1)), ("b", db("n", 9))]);
+    assert!(is_copy(&all, &db("n", 0)));
+    let record = Decision::from(&db("n", -5));
+    all.restore_decisions(&[OnHost { host_id: "b".into(), record, ..OnHost::default() }]);
+    assert!(all.copies().map(|(copy, _)| &copy.host_id).eq(["a"]));
 }
 
 #[test]

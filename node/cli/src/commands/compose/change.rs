@@ -55,6 +55,8 @@ pub(super) async fn run(
             Write::Participation(host, row) => client.replace(host, row).await?,
             Write::Instance(host, row) => client.store(host, row).await?,
             Write::EraseInstance(host, row) => client.erase(host, row).await?,
+            Write::Decision(host, row) => client.store(host, row).await?,
+            Write::EraseDecision(host, row) => client.erase(host, row).await?,
         }
     }
     let service = &held.service;

@@ -167,6 +167,8 @@ impl<'a> Recorder<'a> {
                 Write::Participation(host, row) => env.node.replace(&host, &row).await?,
                 Write::Instance(host, row) => env.node.store(&host, &row).await?,
                 Write::EraseInstance(host, row) => env.node.erase(&host, &row).await?,
+                Write::Decision(host, row) => env.node.store(&host, &row).await?,
+                Write::EraseDecision(host, row) => env.node.erase(&host, &row).await?,
             }
         }
         Ok(projects)
