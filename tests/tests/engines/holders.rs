@@ -8,6 +8,7 @@ use netdb_tests::{
     node::Node,
     wait::until,
 };
+use netnode_api::compose::Decision;
 use nix::sys::signal::Signal;
 use serde_json::json;
 
@@ -201,6 +202,7 @@ async fn return_to_earlier_release(engines: &mut Engines, is_rollback: bool) {
         node.start().await.unwrap();
         for own in node.client().projects().await.unwrap().instances.iter().filter(|it| it.is_self)
         {
+            node.client().erase(&own.host_id, &Decision::from(&own.record)).await.unwrap();
             node.client().erase(&own.host_id, &own.record).await.unwrap();
             let data = own.record.networks.iter().map(|id| (id, json!({ "volume": "/etc/db" })));
             let usage = serde_json::to_vec(&data.collect::<BTreeMap<_, _>>()).ok();
