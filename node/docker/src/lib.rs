@@ -45,6 +45,7 @@ mod engine;
 mod env;
 mod error;
 mod health;
+mod history;
 mod inventory;
 mod keys;
 mod labels;

@@ -17,7 +17,11 @@ use netnode_runtime::{lock, state_file::StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    engine::NetworkSettings, error::Result, health::StopPeriod, labels::host_projects::HostProjects,
+    engine::{ContainerSummary, NetworkSettings},
+    error::Result,
+    health::StopPeriod,
+    history::{History, PastServices, service_key},
+    labels::{host_projects::HostProjects, names::Labels},
 };
 
 /// The names of cluster networks, by ID.
@@ -47,6 +51,9 @@ pub(crate) struct StoredState {
     /// `None` until Docker has first answered after an upgrade from release 0.5.0 or earlier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) inherited: Option<Inherited>,
+    /// `None` until Docker has first answered after an upgrade.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) services: Option<PastServices>,
 }
 
 /// The projects and services that ran on this host before its upgrade, and therefore keep working as they did.
@@ -122,15 +129,34 @@ impl State {
         lock(&self.content).stored.docker.networks.get(id).cloned()
     }
 
-    /// A container's networks that span hosts. A container that has never run has only the names of its networks.
+    /// A container's networks that span hosts.
     pub(crate) fn cluster_networks(&self, on: &NetworkSettings) -> ClusterNetworks {
-        let content = lock(&self.content);
-        let all = &content.stored.docker.networks;
-        let used = on.networks.iter().filter_map(|(name, it)| match it.network_id.as_str() {
-            "" => all.values().find(|known| known.name() == Some(name)),
-            id => all.get(id),
+        used_networks(&lock(&self.content).stored, on).filter_map(spanning).collect()
+    }
+
+    /// Whether a container is on one of netnode's networks.
+    pub(crate) fn uses_any(&self, on: &NetworkSettings) -> bool {
+        used_networks(&lock(&self.content).stored, on).next().is_some()
+    }
+
+    /// Whether the service of the container with this name and these labels has run on this host.
+    pub(crate) fn history(&self, name: &str, labels: &Labels) -> History {
+        let past = &lock(&self.content).stored.services;
+        past.as_ref().map_or(History::BeforeUpgrade, |it| it.history(name, labels))
+    }
+
+    /// Records the services of `containers`, which must be all containers of this host.
+    pub(crate) fn record_services(&self, containers: &[ContainerSummary]) {
+        let ran =
+            containers.iter().filter(|it| !it.is_new() && self.uses_any(&it.network_settings));
+        let present = ran.map(|it| service_key(it.name(), &it.labels)).collect();
+        let saved = self.change(|all| {
+            let history = all.services.as_ref().map_or(History::BeforeUpgrade, |_| History::Known);
+            all.services.get_or_insert_default().update(&present, history);
         });
-        used.filter_map(spanning).collect()
+        if let Err(error) = saved {
+            tracing::warn!(%error, "failed to record the services that have run on this host");
+        }
     }
 
     /// The ID and the name of a Docker network's cluster network, if that spans hosts.
@@ -159,6 +185,7 @@ impl State {
             // A new host has nothing to save yet, so the value is written with the first change.
             content.stored.upgraded_at_us = Some(0);
             content.stored.inherited = Some(Inherited::default());
+            content.stored.services = Some(PastServices::default());
             content.saved = content.stored.clone();
         } else if content.stored.upgraded_at_us.is_none() {
             let now_us = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
@@ -221,6 +248,18 @@ impl State {
         }
         Ok(changed)
     }
+}
+
+/// A container that has never run has only the names of its networks.
+fn used_networks<'a>(
+    stored: &'a StoredState,
+    on: &'a NetworkSettings,
+) -> impl Iterator<Item = &'a StoredNetwork> {
+    let all = &stored.docker.networks;
+    on.networks.iter().filter_map(|(name, it)| match it.network_id.as_str() {
+        "" => all.values().find(|known| known.name() == Some(name)),
+        id => all.get(id),
+    })
 }
 
 fn spanning(known: &StoredNetwork) -> Option<(String, String)> {
