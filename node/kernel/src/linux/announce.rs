@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use netlink_packet_route::link::LinkFlags;
+use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netnode_plan::records::LinkName;
 use nix::{
     ifaddrs::getifaddrs,
@@ -22,8 +22,8 @@ use super::{namespace::inside, query, socket::Socket, write::link_named};
 /// The Ethernet frames to send over each link.
 pub(super) type Announcements = BTreeMap<LinkName, Vec<Vec<u8>>>;
 
-/// Maximum number of checks for `IFF_RUNNING`, which a new link gets shortly after it is brought up.
-const MAX_LINK_POLLS: u32 = 20;
+/// Maximum number of checks for `IFF_RUNNING`. The kernel may take a second to notice a new link's carrier.
+const MAX_LINK_POLLS: u32 = 400;
 const LINK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of cached link addresses. The lowest indexes are kept, which include those of overlay bridges.
 const MAX_CACHED_ADDRESSES: usize = 64;
@@ -47,29 +47,42 @@ fn send(announcements: &Announcements) -> io::Result<()> {
     // Open the packet socket without a protocol, so that it can send frames but doesn't receive any.
     let fd = socket::socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     let mut netlink = Socket::route()?;
-    let mut links = || -> Vec<_> {
-        let links = announcements.iter().filter_map(|(name, announced)| {
-            let link = query::link(&mut netlink, link_named(name.as_str(), [])).ok()??;
-            Some((link.header, announced))
-        });
-        links.collect()
-    };
-    let mut found = links();
-    for _ in 1..MAX_LINK_POLLS {
-        if found.iter().all(|(link, _)| link.flags.contains(LinkFlags::Running)) {
-            break;
-        }
-        thread::sleep(LINK_POLL_INTERVAL);
-        found = links();
-    }
-    for (link, announced) in found {
-        let Some(at) = link_address(link.index) else { continue };
+    let mut polls = 0..MAX_LINK_POLLS;
+    for (name, announced) in announcements {
+        let link = loop {
+            let link = query::link(&mut netlink, link_named(name.as_str(), [])).ok().flatten();
+            let is_starting = link.as_ref().is_some_and(|it| is_starting(&mut netlink, it));
+            if !is_starting || polls.next().is_none() {
+                break link;
+            }
+            thread::sleep(LINK_POLL_INTERVAL);
+        };
+        let Some(at) = link.and_then(|it| link_address(it.header.index)) else { continue };
         for frame in announced {
             // Errors don't matter: a link that is down has no neighbours.
             let _ = sendto(fd.as_raw_fd(), frame, &at, MsgFlags::empty());
         }
     }
     Ok(())
+}
+
+/// Whether a link is up, but can't pass frames yet. The kernel activates the ends of a veth pair one after the other, and a
+/// bridge discards the frames of a port until the port's own end is running.
+fn is_starting(netlink: &mut Socket, link: &LinkMessage) -> bool {
+    let is_waiting = |it: &LinkMessage| {
+        it.header.flags.contains(LinkFlags::Up) && !it.header.flags.contains(LinkFlags::Running)
+    };
+    let mut peer = LinkMessage::default();
+    for attribute in &link.attributes {
+        match attribute {
+            LinkAttribute::Link(index) => peer.header.index = *index,
+            LinkAttribute::LinkNetNsId(id) => peer.attributes.push(LinkAttribute::IfNetnsId(*id)),
+            _ => {}
+        }
+    }
+    is_waiting(link)
+        || (peer.header.index != 0
+            && query::link(netlink, peer).is_ok_and(|it| it.as_ref().is_some_and(is_waiting)))
 }
 
 /// Returns the socket address for sending frames over a link.
