@@ -75,10 +75,14 @@ fn main() -> ExitCode {
 /// The configuration, which comes on standard input.
 fn input() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
-    let read = io::stdin().lock().take(MAX_INPUT).read_to_end(&mut input);
+    let read = io::stdin().lock().take(MAX_INPUT + 1).read_to_end(&mut input);
     read.map_err(|error| {
         Failure::new(Kind::Io, format!("failed to read standard input: {error}"))
     })?;
+    if input.len() as u64 > MAX_INPUT {
+        let what = format!("the network configuration is larger than {} MiB", MAX_INPUT >> 20);
+        return Err(Failure::new(Kind::Config, what));
+    }
     Ok(input)
 }
 

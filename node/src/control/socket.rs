@@ -39,8 +39,8 @@ pub(crate) enum SocketError {
     NotASocket(PathBuf),
     #[error("control socket directory {} does not exist; create it, or choose a different path with --socket", .0.display())]
     NoDirectory(PathBuf),
-    /// The path is longer than the system's limit of about 100 bytes.
-    #[error("control socket path {} is too long; choose a shorter path with --socket", .0.display())]
+    /// The path leaves no room for a process ID within the system's limit.
+    #[error("control socket path {} is too long; choose a path of at most 99 bytes with --socket", .0.display())]
     TooLong(PathBuf),
     #[error(transparent)]
     UnknownGroup(#[from] UnknownGroup),

@@ -1,6 +1,6 @@
 //! Parses `wireguard_endpoint`, the name or address at which peers reach this host's WireGuard port.
 
-use netnode_plan::wireguard::Announcement;
+use netnode_plan::wireguard::{Announcement, MAX_NAME};
 
 use super::text::SettingValue;
 
@@ -28,6 +28,7 @@ impl SettingValue for Option<Endpoint> {
         match Endpoint::split(text) {
             Some(_) => Ok(Some(Endpoint(text.to_owned()))),
             None if text.is_empty() => Ok(None),
+            None if text.len() > MAX_NAME => Err(format!("must have at most {MAX_NAME} characters")),
             None => Err(
                 "expected a host name or IP address with an optional port, for example home.example.org:7941"
                     .to_owned(),

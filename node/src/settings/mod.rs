@@ -561,10 +561,10 @@ fn check(resolved: &Resolved) -> Option<Problem> {
         }
         Ok(()) => ("advertise_further", uncovered?),
         Err(netdb::ConfigError::Settings(InvalidConfig::Field { field, expected })) => {
-            (field, format!("must be {expected}"))
+            (field, format!("must be {}", spelling::of_range(expected)))
         }
         Err(netdb::ConfigError::Settings(InvalidConfig::Gossip(error))) => {
-            (error.field, format!("must be {}", error.range))
+            (error.field, format!("must be {}", spelling::of_range(error.range)))
         }
         Err(error @ netdb::ConfigError::HostName { .. }) => ("name", error.to_string()),
         Err(error) => ("advertise", error.to_string()),

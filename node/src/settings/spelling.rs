@@ -14,6 +14,18 @@ pub(super) fn mistake(setting: &Setting, text: &str) -> Option<String> {
     }
 }
 
+/// Rewrites a range from the library, such as "none, or at least 1 min", as a setting spells it.
+pub(super) fn of_range(range: &str) -> String {
+    let spell = |word| match word {
+        "ms" => word.to_owned(),
+        "s" | "h" | "min" | "day" | "days" => word.chars().take(1).collect(),
+        "min," => "m,".to_owned(),
+        "none," => " never,".to_owned(),
+        _ => format!(" {word}"),
+    };
+    range.split(' ').map(spell).collect::<String>().trim_start().to_owned()
+}
+
 /// Accepts a socket as `DOCKER_HOST` spells it.
 pub(super) fn without_unix_scheme(text: &str) -> &str {
     text.strip_prefix("unix://").filter(|it| it.starts_with('/')).unwrap_or(text)

@@ -123,6 +123,20 @@ fn all_errors_are_reported_together_with_their_source() {
 }
 
 #[test]
+fn a_range_in_an_error_is_spelt_as_the_setting_accepts_it() {
+    for (name, wrong, range, valid) in [
+        ("host_expiry", "0s", "never, or at least 1m", ["never", "1m"]),
+        ("purge_failed_after", "1s", "1m to 30d", ["1m", "30d"]),
+    ] {
+        let message = refused(&format!("{name} = \"{wrong}\""), &[], &[]);
+        assert!(message.contains(range), "{message}");
+        for value in valid {
+            sources(&format!("{name} = \"{value}\""), &[], &[]).resolve().unwrap();
+        }
+    }
+}
+
+#[test]
 fn out_of_range_value_error_names_its_source() {
     let error = refused("", &[], &[("mtu", "100")]);
     assert_eq!(error, "mtu = 100 (flag --mtu): must be 576 to 9000");

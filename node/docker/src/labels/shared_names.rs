@@ -33,18 +33,25 @@ pub(crate) fn claim_labels(
     if let Some(project) = project.filter(|_| data.is_some() || is_renamed) {
         claims.insert(SERVICE_PROJECT_LABEL.to_owned(), project.clone());
     }
-    let mut listed: Vec<String> = Vec::new();
-    for name in compose_names((container, spec), on) {
-        let is_known =
-            spec.alias.iter().chain([&spec.service]).any(|it| it.eq_ignore_ascii_case(&name));
-        if !is_known && listed.join(",").len() + name.len() < MAX_LABEL_VALUE {
-            listed.push(name);
-        }
-    }
+    let (listed, _) = other_names((container, spec), on);
     if !listed.is_empty() {
         claims.insert(OTHER_NAMES_LABEL.to_owned(), listed.join(","));
     }
     claims
+}
+
+/// A container's names besides its service's name and alias: those that fit into a label, and the rest.
+pub(crate) fn other_names(
+    (container, spec): (&Container, &ServiceSpec),
+    on: &ContainerNetwork,
+) -> (Vec<String>, Vec<String>) {
+    let is_known = |name: &String| {
+        spec.alias.iter().chain([&spec.service]).any(|it| it.eq_ignore_ascii_case(name))
+    };
+    let mut room = MAX_LABEL_VALUE + 1;
+    let fits =
+        |name: &String| room.checked_sub(name.len() + 1).inspect(|left| room = *left).is_some();
+    compose_names((container, spec), on).into_iter().filter(|it| !is_known(it)).partition(fits)
 }
 
 /// Replaces the labels of this module among a service's `labels`.

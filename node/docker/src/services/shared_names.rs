@@ -18,8 +18,8 @@ use crate::{
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     labels::{
-        names::{Labels, ServiceSpec},
-        shared_names::{claim_labels, replace_claim_labels},
+        names::{Labels, MAX_LABEL_VALUE, ServiceSpec},
+        shared_names::{claim_labels, other_names, replace_claim_labels},
     },
     notes::Note,
     services::{
@@ -39,15 +39,24 @@ pub(crate) async fn collect(
 ) -> Result<()> {
     let spec = env.state.host_projects().service_spec(&container.name, &container.config.labels);
     let Some(spec) = spec else { return Ok(()) };
-    if !endpoints.iter().any(|it| is_full || it.current_service(&spec).is_none()) {
-        return Ok(());
-    }
+    let needs_claims = endpoints.iter().any(|it| is_full || it.current_service(&spec).is_none());
     let host = &*env.local_node().await?.id;
     let data = data.filter(|it| it.is_lasting()).map(|it| (host, &it.sources));
     for on in container.network_settings.networks.values() {
         let key = endpoint_key(&on.endpoint_id);
         if let Some(attached) = endpoints.iter_mut().find(|it| it.key == key) {
-            attached.claims = claim_labels((container, &spec), on, data);
+            if needs_claims {
+                attached.claims = claim_labels((container, &spec), on, data);
+            }
+            let (_, surplus) = other_names((container, &spec), on);
+            attached.notes.extend(surplus.first().map(|first| {
+                Note::warning(format!(
+                    "{} of the container's aliases, starting with {first}, aren't reserved for its project, because a \
+                     service reserves at most {MAX_LABEL_VALUE} bytes of names. Another project with the same alias \
+                     would share it",
+                    surplus.len()
+                ))
+            }));
         }
     }
     Ok(())

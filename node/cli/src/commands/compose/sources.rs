@@ -9,7 +9,10 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-use netnode_api::compose::{Placement, shell_word};
+use netnode_api::{
+    compose::{Placement, shell_word},
+    text_input,
+};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
@@ -90,7 +93,7 @@ impl Content {
         let file = path.is_file().then(|| File::open(path).ok()).flatten();
         let mut bytes = Vec::new();
         let read = file.and_then(|it| it.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok());
-        let generated = read.and_then(|_| Generated::parse(&String::from_utf8_lossy(&bytes)));
+        let generated = read.and_then(|_| Generated::parse(&text_input::decode(&bytes).ok()?));
         generated.map_or(Self::Foreign, Self::Generated)
     }
 
