@@ -121,6 +121,8 @@ pub const PROJECTS: &str = "/v1/compose/projects";
 pub const PINS: &str = "/v1/compose/pins";
 /// `GET` returns the defaults of this host's Docker for new networks.
 pub const DOCKER_SETUP: &str = "/v1/compose/docker";
+/// `POST` returns the restrictions of this host that a network would escape.
+pub const CHECK_NETWORK: &str = "/v1/compose/check-network";
 /// `GET` returns [`Upgrade`](crate::upgrade::Upgrade).
 pub const UPGRADE: &str = "/v1/upgrade";
 /// `POST` switches the cluster to the highest protocol version that all live nodes support, and returns

@@ -70,6 +70,12 @@ pub trait Names: Send + Sync + 'static {
         Upstreams::Host
     }
 
+    /// Whether the engine's resolver may refuse to forward, because the engine has given the sandbox no gateway. After a
+    /// failure of that resolver, [`Self::upstreams`] then decides.
+    fn may_lack_gateway(&self) -> bool {
+        false
+    }
+
     /// Whether answers from netnode's tables are final, or the container engine's resolver may still override them.
     fn certainty(&self) -> Certainty {
         Certainty::Final

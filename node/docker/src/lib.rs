@@ -95,7 +95,7 @@ pub use netnode_lifecycle::{
 };
 pub use networks::{
     differences::{Difference, check_networks},
-    gateway_bridge::{check_defaults, docker_setup},
+    gateway_bridge::{check_defaults, docker_setup, restrictive_defaults, used_networks},
     leave::remove_networks,
 };
 use networks::{follow::follow_networks, ipam, registry::Registry, removal};
@@ -168,6 +168,9 @@ pub async fn run(config: Config) -> Infallible {
     let answer = move |method: String, body: Bytes| {
         let (plugin, mut ended) = (shared.clone(), ended.clone());
         async move {
+            if method == "Plugin.Activate" {
+                plugin.env.engine.record_activation();
+            }
             if let Some(answer) = static_response(&method) {
                 return Ok(answer);
             }

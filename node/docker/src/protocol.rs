@@ -51,6 +51,29 @@ pub(crate) struct Join {
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: String,
     pub(crate) sandbox_key: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub(crate) options: JoinOptions,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(crate) struct JoinOptions {
+    /// The container's `ports:`, including those of `--publish-all`.
+    #[serde(rename = "com.docker.network.portmap", default, deserialize_with = "or_default")]
+    pub(crate) ports: Vec<PortMapping>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PortMapping {
+    /// Empty if Docker's default bind address applies.
+    #[serde(rename = "HostIP", deserialize_with = "or_default")]
+    pub(crate) host_ip: String,
+}
+
+impl PortMapping {
+    pub(crate) fn is_ipv6(&self) -> bool {
+        self.host_ip.contains(':')
+    }
 }
 
 /// The body of `Leave` and `DeleteEndpoint`.

@@ -54,6 +54,9 @@ pub(crate) struct StoredState {
     /// `None` until Docker has first answered after an upgrade.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) services: Option<PastServices>,
+    /// The names of the networks without an IPv4 subnet of their own at the upgrade, whose containers keep outbound IPv4.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    old_networks: BTreeSet<String>,
 }
 
 /// The projects and services that ran on this host before its upgrade, and therefore keep working as they did.
@@ -145,6 +148,13 @@ impl State {
         past.as_ref().map_or(History::BeforeUpgrade, |it| it.history(name, labels))
     }
 
+    /// Whether the Docker network with this ID, or a predecessor with its name, existed before the upgrade without IPv4.
+    pub(crate) fn is_old_network(&self, id: &str) -> bool {
+        let stored = &lock(&self.content).stored;
+        let name = stored.docker.networks.get(id).and_then(StoredNetwork::name);
+        stored.services.is_none() || name.is_some_and(|it| stored.old_networks.contains(it))
+    }
+
     /// Records the services of `containers`, which must be all containers of this host.
     pub(crate) fn record_services(&self, containers: &[ContainerSummary]) {
         let ran =
@@ -152,6 +162,11 @@ impl State {
         let present = ran.map(|it| service_key(it.name(), &it.labels)).collect();
         let saved = self.change(|all| {
             let history = all.services.as_ref().map_or(History::BeforeUpgrade, |_| History::Known);
+            if history == History::BeforeUpgrade {
+                let known = all.docker.networks.values();
+                let old = known.filter(|it| it.settings.subnets.iter().all(|it| it.contains(':')));
+                all.old_networks = old.filter_map(|it| Some(it.name()?.to_owned())).collect();
+            }
             all.services.get_or_insert_default().update(&present, history);
         });
         if let Err(error) = saved {

@@ -169,6 +169,17 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
 }
 
 #[tokio::test]
+async fn a_silent_engine_counts_as_starting_only_after_it_has_activated_the_plugin() {
+    use crate::engine::{ApiState, Engine};
+    let (_folder, config) = host();
+    let (_silent, engine) =
+        (UnixListener::bind(&config.engine).unwrap(), Engine::new(&config.engine));
+    assert_eq!(engine.api_state().await, ApiState::Unreachable);
+    engine.record_activation();
+    assert_eq!(engine.api_state().await, ApiState::Starting);
+}
+
+#[tokio::test]
 async fn a_container_that_starts_before_dockers_api_is_blocked_unless_it_is_known_to_have_no_rule()
 {
     use crate::{

@@ -7,7 +7,7 @@ use axum::{
     extract::{Path, State},
 };
 use netnode_api::{
-    compose::DockerSetup,
+    compose::{CheckNetwork, DockerSetup},
     doctor::{Diagnosis, Finding, PluginWarnings},
 };
 
@@ -15,7 +15,7 @@ use super::{
     Control,
     problem::{ApiError, JsonBody},
 };
-use crate::diagnose::doctor;
+use crate::diagnose::{differences::lost_restrictions, doctor};
 
 pub(super) async fn doctor(
     State(control): State<Arc<Control>>,
@@ -39,6 +39,13 @@ pub(super) async fn outages(
 
 pub(super) async fn docker_setup(State(control): State<Arc<Control>>) -> Json<DockerSetup> {
     Json(doctor::docker::setup(&control.components).await)
+}
+
+pub(super) async fn check_network(
+    State(control): State<Arc<Control>>,
+    JsonBody(network): JsonBody<CheckNetwork>,
+) -> Json<Vec<String>> {
+    Json(lost_restrictions(&control.components, &[network]).await)
 }
 
 pub(super) async fn set_plugin_warnings(

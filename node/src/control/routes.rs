@@ -122,6 +122,7 @@ fn network_routes() -> Vec<Route> {
     vec![
         Route::new(&op::PROJECTS, networks::projects),
         Route::new(&op::DOCKER_SETUP, findings::docker_setup),
+        Route::new(&op::CHECK_NETWORK, findings::check_network),
         Route::new(&op::SET_PINS, networks::set_pins),
         Route::new(&op::NETWORKS, networks::list),
         Route::new(&op::CREATE_NETWORK, networks::create),

@@ -2,6 +2,7 @@
 
 mod advice;
 mod connection;
+pub(crate) mod differences;
 pub(crate) mod doctor;
 pub(crate) mod duplicates;
 mod endpoint_state;

@@ -455,18 +455,23 @@ impl SandboxNames {
         }
         let Some(container) = data.containers.get(&self.path) else { return Upstreams::Host };
         let index = self.store.inventory.read();
-        if uses_engine && !is_restricted && index.is_connected() {
+        let leaves_it_to_engine = uses_engine && !is_restricted && index.is_connected();
+        if leaves_it_to_engine && !container.may_lack_gateway() {
             return Upstreams::EngineOnly;
         }
         let described = container.find_description(&index);
         match described.as_ref().and_then(|it| it.resolver.dns_settings()) {
+            Some(dns) if dns.lacks_gateway && !is_restricted => {
+                docker::restricted_upstreams(dns, false, is_on_network)
+            }
+            Some(_) if leaves_it_to_engine => Upstreams::EngineOnly,
             Some(dns) if is_restricted => docker::restricted_upstreams(
                 dns,
                 self.store.policies.limits_names(&self.path),
                 is_on_network,
             ),
             Some(dns) => docker::upstreams_without_engine(dns, &data.name_servers),
-            None if is_restricted => Upstreams::Pending,
+            None if is_restricted || leaves_it_to_engine => Upstreams::Pending,
             None => Upstreams::EngineOnly,
         }
     }
@@ -528,6 +533,10 @@ impl Names for SandboxNames {
 
     fn upstreams(&self, is_restricted: bool) -> Upstreams {
         self.select_upstreams(is_restricted, self.settings.listen == Some(ENGINE_RESOLVER))
+    }
+
+    fn may_lack_gateway(&self) -> bool {
+        self.store.read().containers.get(&self.path).is_some_and(Container::may_lack_gateway)
     }
 
     fn certainty(&self) -> Certainty {

@@ -45,7 +45,7 @@ use netnode_plan::{
         spaces::{SpaceId, vnis},
         usage::percent,
     },
-    records::{NETWORKS, NetworkId, NetworkRecord, Pools, ROUTES},
+    records::{NETWORKS, NetworkId, NetworkRecord, Pool, Pools, ROUTES},
     tables::{
         catalog::{Catalog, Claim, FindError, Listed, Overlap, Scope, claimed_numbers},
         host_nets::{HostNets, OwnLan, overlap},
@@ -208,6 +208,14 @@ impl Networks {
     /// Whether a network is host-local, in which case its endpoints have no rows.
     pub(crate) fn is_host_local(&self, network: NetworkId) -> bool {
         self.catalog().get(network).is_some_and(|listed| listed.scope == Scope::Local)
+    }
+
+    /// Whether a subnet is one of those into which the cluster's pools are divided.
+    pub(crate) fn is_automatic(&self, subnet: &IpNet) -> bool {
+        let is_in = |pool: &Pool| {
+            pool.touched_by(subnet).and_then(|it| pool.subnet(*it.start())) == Some(*subnet)
+        };
+        self.pools.borrow().is_some_and(|Pools { v4, v6 }| is_in(&v4) || is_in(&v6))
     }
 
     /// Whether `network` is a routed overlay, to which every host attaches itself.

@@ -19,7 +19,7 @@ use netnode_runtime::{lock, state_dir::StateEntry};
 
 use super::{fallbacks::Fallback, state_file::remove_file, systemd};
 use crate::settings::{
-    Resolved, Settings, SettingsError, Sources, access_settings, file_line, table,
+    Accepted, Resolved, Settings, SettingsError, Sources, access_settings, file_line, table,
 };
 
 /// The size of the lock file in the releases that maintain the copy. Earlier releases write fewer bytes.
@@ -72,6 +72,11 @@ impl ConfigFile {
     /// Whether any of the active settings come from the copy.
     pub(crate) fn uses_copy(&self) -> bool {
         lock(&self.active).is_from_copy
+    }
+
+    /// The active value of `accept_differences`.
+    pub(crate) fn accepted(&self) -> Accepted {
+        lock(&self.active).settings.accept_differences.clone()
     }
 
     /// Rereads the sources that were used at startup.

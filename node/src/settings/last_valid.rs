@@ -6,8 +6,14 @@ use std::path::Path;
 use super::{Assignment, Profile, Resolved, Settings, SettingsError, Sources, file, find_group};
 
 /// The settings that grant access, and that are closed by default. A label can select this host for published ports.
-const CLOSED_BY_DEFAULT: [&str; 5] =
-    ["host_access", "socket_group", "wireguard_open_ports", "labels", "dns_gateways"];
+const CLOSED_BY_DEFAULT: [&str; 6] = [
+    "host_access",
+    "socket_group",
+    "wireguard_open_ports",
+    "labels",
+    "dns_gateways",
+    "accept_differences",
+];
 /// The settings that restrict access. Their values in the copy stay unless the file has valid ones.
 const OPEN_BY_DEFAULT: [&str; 2] = ["listen", "wireguard_relay"];
 

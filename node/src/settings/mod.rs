@@ -5,6 +5,7 @@
 //! `--probe-period`, the variable `NETNODE_PROBE_PERIOD` and the file key `probe_period`. Only the inputs
 //! listed in [`Sources`] are read.
 
+mod accepted;
 mod advertise;
 mod dns;
 mod endpoint;
@@ -42,6 +43,7 @@ use netnode_plan::{
     wireguard::{MAX_MTU, MIN_MTU},
 };
 
+pub use accepted::Accepted;
 pub use advertise::Further;
 pub use dns::{DnsAddress, Domain, Resolvers};
 pub use endpoint::Endpoint;
@@ -144,6 +146,8 @@ pub struct Settings {
     pub docker_plugin: Option<PathBuf>,
     /// The path of the Docker Engine socket.
     pub docker_engine: PathBuf,
+    /// The restrictions of Docker's bridges that cluster networks may escape.
+    pub accept_differences: Accepted,
     /// The timings and limits of the embedded `netdb` node.
     pub node: netdb::Settings,
 }
@@ -195,6 +199,7 @@ impl Settings {
             dns_resolvers: Resolvers::default(),
             docker_plugin: None,
             docker_engine: DEFAULT_DOCKER_ENGINE.into(),
+            accept_differences: Accepted::default(),
             node,
         }
     }

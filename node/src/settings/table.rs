@@ -263,6 +263,9 @@ pub const SETTINGS: &[Setting] = &[
         ..setting!(DOCKER false "docker_engine" "PATH" docker_engine,
             "Path of the Docker Engine socket, optionally after `unix://`")
     },
+    setting!(DOCKER true "accept_differences" "NAMES" accept_differences,
+        "Subnets and bridge names whose firewall or routing rules may stop matching on netnode's networks, and defaults \
+         of Docker that may be ignored there, for example `172.30.4.0/24,br-mail,enable_icc`"),
     setting!(KEYS true "key_rotation" "TIME|never" node.key_rotation,
         "Interval between automatic rotations of the cluster key"),
     setting!(KEYS true "key_retire_after" "TIME" node.key_retire_after,

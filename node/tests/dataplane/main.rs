@@ -47,6 +47,7 @@ mod half_closed;
 mod handed_over;
 mod host_nets;
 mod host_ports;
+mod host_rules;
 mod hostile;
 mod hosts_off;
 mod ingress;

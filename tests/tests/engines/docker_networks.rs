@@ -18,7 +18,7 @@ async fn create(machine: &Machine, words: &[&str]) -> Result<String, String> {
     machine.docker(&[&CREATE[..], words].concat()).await.map_err(|error| format!("{error:#}"))
 }
 
-fn overlay(name: &str, subnets: &[&str]) -> CreateNetwork {
+pub(crate) fn overlay(name: &str, subnets: &[&str]) -> CreateNetwork {
     let subnets = subnets.iter().map(|subnet| (*subnet).to_owned()).collect();
     CreateNetwork { name: name.into(), driver: "overlay".into(), subnets, ..Default::default() }
 }
@@ -118,10 +118,11 @@ async fn ipv6_networks_work_on_old_and_new_engines() {
             let shown = machine.docker(&shown).await.unwrap();
             assert!(shown.contains("inet6 fd"), "{name}: {shown}");
             assert_eq!(shown.contains("inet "), network == "both", "{name}: {shown}");
+            let routes = machine.docker(&["exec", &name, "ip", "-4", "route"]).await.unwrap();
+            assert_eq!(routes.contains("default"), network == "both", "{name}: {routes}");
             wait_ping(machine, &name, &format!("{network}0")).await;
         }
     }
-    assert!(!finding(&engines.cluster.nodes[0], "network only has only IPv6").await.is_fault);
 }
 
 /// The settings of a vendor's file, with IPv6 addresses that are not canonical and options that netnode ignores.
@@ -129,7 +130,7 @@ const PINNED: &str = "docker network create -d netnode --ipam-driver netnode --s
     --subnet fd00:BEEF:0::/64 --gateway fd00:BEEF:0::9 --ip-range fd00:BEEF:0::100/120 \
     -o com.docker.network.bridge.name=br-mail -o com.docker.network.bridge.enable_icc=true";
 
-async fn assert_refused(machine: &Machine, line: &str, reason: &str) {
+pub(crate) async fn assert_refused(machine: &Machine, line: &str, reason: &str) {
     let error = format!("{:#}", machine.shell(line).await.unwrap_err());
     assert!(error.contains(reason), "{line}: {error}");
 }

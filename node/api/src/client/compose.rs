@@ -3,7 +3,7 @@
 use super::{Client, ClientError};
 use crate::{
     Payload,
-    compose::{DockerSetup, HostRow, Pin, Projects, SetPins},
+    compose::{CheckNetwork, DockerSetup, HostRow, Pin, Projects, SetPins},
     error::Code,
     operations as op,
     rows::{Lifetime, Operation, Write},
@@ -19,6 +19,11 @@ impl Client {
     /// Returns the defaults of this host's Docker for new networks.
     pub async fn docker_setup(&self) -> Result<DockerSetup, ClientError> {
         self.call(op::DOCKER_SETUP).await
+    }
+
+    /// Describes the restrictions of this host that would apply to a bridge, but not to this network.
+    pub async fn check_network(&self, network: &CheckNetwork) -> Result<Vec<String>, ClientError> {
+        self.send(op::CHECK_NETWORK, network).await
     }
 
     /// Replaces this host's pinned addresses for a project, and returns them.

@@ -12,7 +12,7 @@ use self::operation::{
     declare,
 };
 use crate::{
-    compose::{DockerSetup, Pin, Projects, SetPins},
+    compose::{CheckNetwork, DockerSetup, Pin, Projects, SetPins},
     dashboard::{Dashboard, OpenDashboard},
     debug::Debug,
     devices::{AddDevice, Device, DeviceConfig, RemoveDevice, RemovedDevice, UpdateDevice},
@@ -145,6 +145,9 @@ pub const PROJECTS: Operation<(), (), Json<Projects>> =
 pub const DOCKER_SETUP: Operation<(), (), Json<DockerSetup>> =
     declare(Get, paths::DOCKER_SETUP, "dockerSetup")
         .summary("Show the defaults of this host's Docker for new networks");
+pub const CHECK_NETWORK: Operation<(), Json<CheckNetwork>, Json<Vec<String>>> =
+    declare(Post, paths::CHECK_NETWORK, "checkNetwork")
+        .summary("List the rules and Docker defaults of this host that a network would escape");
 pub const SET_PINS: Operation<(), Json<SetPins>, Json<Vec<Pin>>> =
     declare(Put, paths::PINS, "setPins")
         .summary("Pin addresses to this host's services of a project");

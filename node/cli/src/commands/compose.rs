@@ -100,15 +100,24 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     report(io, &options, &facts, plan, printed)
 }
 
-/// Adds the warnings about behaviour that differs from Docker's bridge.
+/// Adds the refusals and warnings about behaviour that differs from Docker's bridge.
 async fn add_differences(client: &Client, facts: &Facts, plan: &mut Plan) -> Result<(), Failure> {
-    if plan.networks.is_empty() || !plan.obstacles.is_empty() {
-        return Ok(());
+    let mut refusals = BTreeSet::new();
+    for network in differences::new_networks(&facts.project, plan) {
+        refusals.extend(client.check_network(&network).await?);
     }
-    let setup = client.docker_setup().await?;
-    let has_external = facts.project.networks.values().any(|it| it.external);
-    let drivers = if has_external { docker::drivers()? } else { docker::Drivers::new() };
-    plan.warnings.extend(differences::warnings(&facts.project, plan, &setup, &drivers));
+    if plan.networks.iter().any(|it| it.is_new) {
+        let has_external = facts.project.networks.values().any(|it| it.external);
+        let drivers = if has_external { docker::drivers()? } else { docker::Drivers::new() };
+        refusals.extend(differences::lost_ports(&facts.project, &drivers));
+    }
+    if !refusals.is_empty() {
+        // The other obstacles may tell the user to stop the project, which would then stay down.
+        plan.obstacles = refusals;
+    } else if !plan.networks.is_empty() && plan.obstacles.is_empty() {
+        let setup = client.docker_setup().await?;
+        plan.warnings.extend(differences::warnings(&facts.project, plan, &setup));
+    }
     Ok(())
 }
 

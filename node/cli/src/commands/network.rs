@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use netnode_api::{
     client::Client,
-    compose::PINNED_SUBNET_WARNING,
+    compose::CheckNetwork,
     endpoints::Endpoint,
     ipam::SpaceUsage,
     naming::HostNames,
@@ -18,7 +18,7 @@ use serde::Serialize;
 use super::{
     endpoint, heading, hosts,
     ipam::{NODE_COLUMNS, node_rows, print_warnings},
-    print_fields, print_json, print_list, remove_each, warn,
+    print_fields, print_json, print_list, remove_each,
 };
 use crate::{
     Io,
@@ -112,23 +112,26 @@ async fn create(options: Create, client: &Client, io: &mut Io<'_>) -> Result<(),
         labels: options.label.into_iter().collect(),
         ..CreateNetwork::default()
     };
+    check_rules(client, &request).await?;
     let network = client.create_network(&request).await?;
     if json {
         print_json(io, &network)?;
     } else {
         writeln!(io.out, "{}", network.id)?;
     }
-    warn(io, &pinned_subnet_warnings(&request.subnets, &network))
+    Ok(())
 }
 
-/// Only an overlay that is neither internal nor routed sends its outbound traffic through a gateway bridge.
-fn pinned_subnet_warnings(requested: &[String], network: &ApiNetwork) -> Vec<String> {
-    let is_routed = network.options.get("routed").is_some_and(|it| it != "false");
-    if network.driver() != Some(Driver::Overlay) || network.internal || is_routed {
-        return Vec::new();
+/// Refuses a subnet that one of this host's rules names. Only an overlay that isn't routed hides its addresses from them.
+async fn check_rules(client: &Client, request: &CreateNetwork) -> Result<(), Failure> {
+    let CreateNetwork { name, subnets, internal, options, .. } = request.clone();
+    let is_routed = options.get("routed").is_some_and(|it| it != "false");
+    if subnets.is_empty() || request.driver() != Some(Driver::Overlay) || is_routed {
+        return Ok(());
     }
-    let pinned = network.prefixes().filter(|own| requested.iter().any(|it| it.parse() == Ok(*own)));
-    pinned.map(|subnet| format!("subnet {subnet}: {PINNED_SUBNET_WARNING}")).collect()
+    let lost =
+        client.check_network(&CheckNetwork { name, subnets, internal, options: None }).await?;
+    if lost.is_empty() { Ok(()) } else { Err(Failure::Failed(lost.join("\n"))) }
 }
 
 fn cells(network: &ApiNetwork) -> Vec<Cell> {
@@ -231,25 +234,6 @@ mod tests {
         let mut io = Io { out: &mut out, err: &mut err, input: &mut input, terminal };
         inspect(&mut io, &Inspected { detail, kept: false }, &HostNames::default()).unwrap();
         String::from_utf8(out).unwrap()
-    }
-
-    #[test]
-    fn a_chosen_subnet_gets_a_warning_if_its_traffic_leaves_through_a_gateway_bridge() {
-        let warns = |requested: &str, field: &str, value| {
-            let mut network = json!({
-                "id": "ab", "name": "web", "driver": "overlay", "scope": "cluster", "options": {},
-                "subnets": [{ "subnet": "10.9.0.0/24", "aux_addresses": {} }], "internal": false,
-                "attachable": false, "labels": {}, "created_us": 1, "conflicts": [],
-            });
-            network[field] = value;
-            let network = serde_json::from_value(network).unwrap();
-            !pinned_subnet_warnings(&[requested.to_owned()], &network).is_empty()
-        };
-        assert!(warns("10.9.0.0/24", "internal", json!(false)));
-        assert!(!warns("0.0.0.0/24", "internal", json!(false)));
-        assert!(!warns("10.9.0.0/24", "internal", json!(true)));
-        assert!(!warns("10.9.0.0/24", "driver", json!("macvlan")));
-        assert!(!warns("10.9.0.0/24", "options", json!({ "routed": "true" })));
     }
 
     #[test]

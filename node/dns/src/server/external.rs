@@ -45,6 +45,7 @@ impl Client {
             Relayed::Response(response) if !is_failure(&response) => return Some(response),
             Relayed::Absent => return None,
             _ if can_deny => return None,
+            Relayed::Response(_) if self.names.may_lack_gateway() => return None,
             Relayed::Response(response) => response,
             Relayed::TimedOut => failure(asked),
         };

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 mod deploy_labels;
+mod differences;
 mod driver;
 pub(crate) mod events;
 pub(crate) mod failed_restarts;

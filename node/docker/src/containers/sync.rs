@@ -10,8 +10,8 @@ use netnode_api::{
 
 use crate::{
     Plugin,
-    containers::{gateway, published, queue::PendingEvents},
-    engine::{Container, ContainerNetwork, ContainerSummary},
+    containers::{differences, gateway, published, queue::PendingEvents},
+    engine::{Container, ContainerNetwork, ContainerSummary, DnsSettings},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
     health::{Health, StopPeriod, health},
@@ -77,6 +77,7 @@ impl Plugin {
                 .record_err("failed to update the container's load-balancing weight", weighed)
                 .and(synced);
         }
+        notes.extend(differences::ipv4_note(env, &container));
         notes.extend(policies.deploy_labels.notes(id, labels).await);
         synced = published::notes(env, &container).await.map(|all| notes.extend(all)).and(synced);
         if let Some(first) = endpoints.first_mut() {
@@ -208,7 +209,9 @@ pub(crate) async fn container_info(
     let dns = env.engine.dns_settings().await;
     record_attempt("read Docker's version", dns.as_ref().err());
     info.prefers_project = prefers_project(env, container);
-    info.dns = Some(dns.unwrap_or_default().with_servers(&container.host_config.dns));
+    let dns = dns.unwrap_or_default().with_servers(&container.host_config.dns);
+    let lacks_gateway = differences::ipv6_only_gateway(env, container) == Some(false);
+    info.dns = Some(DnsSettings { lacks_gateway, ..dns });
     Ok(info)
 }
 

@@ -20,6 +20,9 @@ pub struct DnsSettings {
     /// Whether Docker asks all servers in the host's `resolv.conf` from the host's namespace. Older versions do
     /// that only for the addresses that a container can't reach.
     pub uses_host_namespace: bool,
+    /// Whether Docker forwards no queries, because netnode alone connects the container to other networks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_gateway: bool,
 }
 
 impl DnsSettings {
@@ -36,6 +39,7 @@ impl DnsSettings {
         Self {
             servers: configured_servers(&command.unwrap_or_default(), read),
             uses_host_namespace: major.is_none_or(|major| major >= FIRST_VERSION_USING_HOST),
+            lacks_gateway: false,
         }
     }
 

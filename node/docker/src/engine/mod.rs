@@ -70,7 +70,7 @@ pub(crate) enum ApiState {
     Serving,
     /// The engine accepts connections, but doesn't respond until it has restarted the containers that ran before.
     Starting,
-    /// Nothing listens on the socket. If Docker calls the plugin nevertheless, the socket is the wrong one.
+    /// The socket is the wrong one, or an engine that isn't known to be starting is too busy to respond.
     Unreachable,
 }
 
@@ -80,6 +80,8 @@ pub(crate) struct Engine {
     socket: PathBuf,
     /// Whether the event stream is open, which proves that Docker is running.
     is_up: AtomicBool,
+    /// Whether Docker has activated the plugin since the event stream was last opened. Each engine does that once.
+    is_activated: AtomicBool,
     last_disconnect: LastDisconnect,
     /// The running engine's DNS settings, once they have been read.
     dns: Mutex<Option<DnsSettings>>,
@@ -97,9 +99,14 @@ impl Engine {
         }
         match timeout(PING_TIMEOUT, self.exchange(Method::GET, "/_ping", None)).await {
             Ok(Ok(_)) => ApiState::Serving,
-            Ok(Err(_)) => ApiState::Unreachable,
-            Err(_) => ApiState::Starting,
+            Err(_) if self.is_activated.load(Ordering::Relaxed) => ApiState::Starting,
+            Ok(Err(_)) | Err(_) => ApiState::Unreachable,
         }
+    }
+
+    /// Records that an engine uses the plugin for the first time.
+    pub(crate) fn record_activation(&self) {
+        self.is_activated.store(true, Ordering::Relaxed);
     }
 
     /// The DNS settings of containers that have no `dns:` key.
@@ -253,6 +260,7 @@ impl Engine {
         let opened = timeout(REQUEST_TIMEOUT, self.open(Method::GET, &path, None)).await;
         let body = opened.map_err(|_| EngineError::TimedOut)??;
         self.is_up.store(true, Ordering::Relaxed);
+        self.is_activated.store(false, Ordering::Relaxed);
         Ok(Events { body, read: BytesMut::new() })
     }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use netnode_api::values::published::{Bind, Front, Published};
-use netnode_lifecycle::docker::or_default;
+use netnode_lifecycle::docker::{EngineNetwork, or_default};
 use serde::Deserialize;
 
 /// An entry in Docker's container list. Has fewer details than [`Container`], but is available while the
@@ -240,6 +240,15 @@ pub(crate) struct NetworkSettings {
     pub(crate) ports: Bindings,
 }
 
+impl NetworkSettings {
+    /// Whether the container is on a network. Before its first start, Docker knows only what the user typed.
+    pub(crate) fn has_network(&self, network: &EngineNetwork) -> bool {
+        self.networks.iter().any(|(name, on)| {
+            network.id == on.network_id || network.id == *name || network.spec.name == *name
+        })
+    }
+}
+
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct ContainerNetwork {
@@ -276,6 +285,10 @@ struct RequestedAddresses {
 }
 
 impl ContainerNetwork {
+    pub(crate) fn has_only_ipv6(&self) -> bool {
+        self.address_v4.is_empty() && !self.address_v6.is_empty()
+    }
+
     /// Whether the container is configured with this address.
     pub(crate) fn asks_for(&self, address: IpAddr) -> bool {
         [&self.requested.v4, &self.requested.v6].iter().any(|text| text.parse() == Ok(address))

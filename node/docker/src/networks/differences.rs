@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use netnode_api::{
-    compose::{IPV6_ONLY_WARNING, PROJECT_LABEL, Projects, shell_word},
+    compose::{PROJECT_LABEL, Projects, shell_word},
     networks::Network,
 };
 use netnode_lifecycle::{
@@ -17,7 +17,7 @@ use crate::{
     Config, Note,
     engine::{Engine, GATEWAY_NETWORK},
     labels::policy::ignored_network_labels,
-    networks::{gateway_bridge::is_in_use, same_subnet},
+    networks::same_subnet,
     state::StoredState,
 };
 
@@ -65,7 +65,6 @@ pub async fn check_networks(
         notes.extend(same_subnet::shared_pool_note(&stored.docker, listed, network));
         let is_fault = !network.internal && known.is_none_or(|it| it.role == Role::Own);
         notes.extend(gateway_overlap(&all, network).map(|what| Note { what, is_fault }));
-        notes.extend(known.and_then(|known| ipv6_only(known, network)));
         let (what, network) = (docker::differences(spec, network, &driver), network.name.clone());
         if network != wanted {
             notes.push(Note::fault(format!(
@@ -104,13 +103,6 @@ fn recreation_steps(name: &str) -> String {
          `--force-recreate`",
         shell_word(name)
     )
-}
-
-/// On a bridge, the containers of such a network would have no IPv4 at all.
-fn ipv6_only(known: &StoredNetwork, network: &Network) -> Option<Note> {
-    let has_ipv4 = network.prefixes().any(|it| it.addr().is_ipv4());
-    let what = format!("network {} has only IPv6, but {IPV6_ONLY_WARNING}", network.name);
-    (is_in_use(known) && !has_ipv4).then_some(Note { what, is_fault: false })
 }
 
 /// Such a network is not refused, because containers that have another gateway can use it.

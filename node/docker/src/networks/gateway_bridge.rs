@@ -12,7 +12,8 @@ use std::{
 
 use netnode_api::{
     compose::{
-        BIND_ADDRESS_OPTION, DockerDefaults, DockerSetup, bind_address, ignored_defaults_warning,
+        BIND_ADDRESS_OPTION, BRIDGE_NAME_OPTION, CheckNetwork, DockerDefaults, DockerSetup,
+        bind_address, ignored_defaults_warning,
     },
     doctor::{Cause, Finding, Place},
     values::Driver,
@@ -128,14 +129,56 @@ pub async fn check_defaults(config: &Config) -> Vec<Finding> {
     timeout(EXAMINE_TIMEOUT, examine).await.ok().flatten().unwrap_or_default()
 }
 
+/// Docker's restrictive defaults that the bridge doesn't apply. Other checks report a failure to read them.
+pub async fn restrictive_defaults(config: &Config) -> BTreeMap<String, String> {
+    let engine = Engine::new(&config.engine);
+    let read = async {
+        let defaults = config.inventory.defaults().get(&engine).await.ok()?;
+        let all =
+            if defaults.options.is_empty() { Vec::new() } else { engine.networks().await.ok()? };
+        let gateway = find(&all, GATEWAY_NETWORK).map_or_default(|it| it.spec.options.clone());
+        Some(defaults.restrictions(&gateway))
+    };
+    timeout(WAIT_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
+}
+
+/// The networks that have been chosen on this host, and that stand in for a bridge.
+pub async fn used_networks(config: &Config) -> Vec<CheckNetwork> {
+    let mut stored = StoredState::read(&config.state).unwrap_or_default().docker.networks;
+    stored.retain(|_, it| is_chosen(it));
+    let listed = timeout(EXAMINE_TIMEOUT, Engine::new(&config.engine).networks()).await;
+    let all = listed.ok().and_then(core::result::Result::ok).unwrap_or_default();
+    all.iter().filter_map(|it| describe_for_check(it, stored.get(&it.id)?)).collect()
+}
+
+/// Returns `None` for a macvlan network, whose containers keep their addresses.
+pub(crate) fn describe_for_check(
+    network: &EngineNetwork,
+    known: &StoredNetwork,
+) -> Option<CheckNetwork> {
+    let spec = &network.spec;
+    // `netdbctl compose` keeps the file's bridge options in labels.
+    let labels = spec.labels.clone().into_iter().filter(|_| known.has_project());
+    (known.settings.driver() != Some(Driver::Macvlan)).then(|| CheckNetwork {
+        name: spec.name.clone(),
+        subnets: spec.ipam.config.iter().map(|it| it.subnet.clone()).collect(),
+        internal: spec.internal,
+        options: Some(labels.chain(spec.options.clone()).collect()),
+    })
+}
+
 /// Whether Docker connects the network's containers to the bridge.
 pub(crate) fn needs_bridge(network: &StoredNetwork) -> bool {
     !network.settings.internal && network.settings.driver() != Some(Driver::Macvlan)
 }
 
 /// Every host has copies of the cluster's networks, so a copy counts only once it has been chosen on this host.
-pub(super) fn is_in_use(network: &StoredNetwork) -> bool {
-    needs_bridge(network) && (network.role == Role::Own || network.has_project())
+fn is_in_use(network: &StoredNetwork) -> bool {
+    needs_bridge(network) && is_chosen(network)
+}
+
+fn is_chosen(network: &StoredNetwork) -> bool {
+    network.role == Role::Own || network.has_project()
 }
 
 async fn create_if_missing(env: &Env) -> Result<(), EngineError> {
@@ -169,7 +212,7 @@ async fn create(
     address: IpAddr,
 ) -> Result<(), EngineError> {
     let options = [
-        ("com.docker.network.bridge.name", GATEWAY_NETWORK),
+        (BRIDGE_NAME_OPTION, GATEWAY_NETWORK),
         ("com.docker.network.bridge.enable_icc", "false"),
         ("com.docker.network.bridge.enable_ip_masquerade", "true"),
         (BIND_ADDRESS_OPTION, &address.to_string()),

@@ -121,8 +121,6 @@ pub(super) struct PendingPools(std::sync::Mutex<BTreeMap<String, PendingPool>>);
 struct PendingPool {
     /// The pool ID that Docker was given.
     id: String,
-    /// Whether Docker has asked for exactly this subnet, instead of any subnet.
-    is_pinned: bool,
     /// The network's name in the cluster; empty if unspecified.
     name: String,
     /// The range for container addresses; empty for the whole subnet.
@@ -141,9 +139,8 @@ impl PendingPools {
         let (name, range) = (network_option(&request.options).to_owned(), request.sub_pool);
         let mut pools = lock(&self.0);
         let mut offers = pools.remove(&pool).map_or_default(|pending| pending.offers);
-        let is_pinned = !is_unspecified_pool(&request.pool);
-        offers.extend((!is_pinned).then(Instant::now));
-        pools.insert(pool, PendingPool { id, is_pinned, name, range, provisional_network, offers });
+        offers.extend(is_unspecified_pool(&request.pool).then(Instant::now));
+        pools.insert(pool, PendingPool { id, name, range, provisional_network, offers });
         if pools.len() > MAX_POOLS { pools.pop_first()?.1.provisional_network } else { None }
     }
 
@@ -196,11 +193,6 @@ impl PendingPools {
         Some(lock(&self.0).get(subnet)?.name.clone()).filter(|name| !name.is_empty())
     }
 
-    /// Whether Docker has asked for exactly this subnet, instead of any subnet.
-    pub(super) fn is_pinned(&self, subnet: &str) -> bool {
-        lock(&self.0).get(subnet).is_some_and(|pending| pending.is_pinned)
-    }
-
     /// Fills in a network definition's IP ranges and name, which Docker sent earlier when it requested the network's
     /// subnets.
     pub(super) fn complete(&self, mut definition: CreateNetwork) -> CreateNetwork {
@@ -244,21 +236,4 @@ fn subnet_of(network: &Network, v6: bool) -> Result<String> {
     let found = network.prefixes().find(|it| it.addr().is_ipv6() == v6).map(|it| it.to_string());
     let family = if v6 { "IPv6" } else { "IPv4" };
     Ok(found.ok_or_else(|| format!("network {} has no {family} subnet", network.name))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_subnet_that_netnode_has_chosen_is_not_pinned_once_docker_accepts_it() {
-        let subnet = "10.1.0.0/24";
-        for (requested, is_pinned) in [("", false), ("0.0.0.0/24", false), (subnet, true)] {
-            let pending = PendingPools::default();
-            let request = RequestPool { pool: requested.into(), ..RequestPool::default() };
-            pending.insert(request, (subnet.into(), None), subnet.into());
-            pending.accept(subnet);
-            assert_eq!(pending.is_pinned(subnet), is_pinned, "{requested}");
-        }
-    }
 }

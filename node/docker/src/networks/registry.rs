@@ -20,8 +20,6 @@ use crate::{
     env::Env,
     error::{CallError, Result, if_found, retry_while_exists},
     networks::{
-        gateway_bridge::needs_bridge,
-        pinned_subnets,
         pools::{Pools, provisional_name},
         removal::{drop_network, drop_reservation, free_subnets},
         snapshot,
@@ -63,7 +61,6 @@ impl Registry {
         let pool_ids = self.pools.pending.numbered_ids(&definition.subnets);
         let mut known =
             StoredNetwork { has_chosen_subnets, pool_ids, ..StoredNetwork::new(definition) };
-        let pinned = self.pinned_subnets(&known);
         if known.name().is_none() {
             known.link = self.link_unnamed(env, &known.settings).await?;
         }
@@ -77,17 +74,7 @@ impl Registry {
             return Err(error);
         }
         env.networks_changed.notify_one();
-        pinned_subnets::warn(env, &pinned).await;
         Ok(())
-    }
-
-    /// The subnets that the user has chosen for a new network with outbound traffic. A mirror has none.
-    fn pinned_subnets(&self, new: &StoredNetwork) -> Vec<String> {
-        let is_mirror = lock(&self.mirroring)
-            .as_deref()
-            .is_some_and(|it| new.name().is_none_or(|name| name == it));
-        let subnets = new.settings.subnets.iter().filter(|_| !is_mirror && needs_bridge(new));
-        subnets.filter(|it| self.pools.pending.is_pinned(it)).cloned().collect()
     }
 
     /// Recognises the plugin's own mirror by its subnet, or else reserves the subnets of the user's network.

@@ -14,7 +14,7 @@ use netnode_lifecycle::{
 use crate::{
     env::Env,
     error::{Result, ignore_not_found},
-    networks::{pinned_subnets, snapshot},
+    networks::snapshot,
     notes::Note,
     services::catalog::is_idle,
     tables,
@@ -23,8 +23,6 @@ use crate::{
 /// Handles a network's removal from Docker. If no other host uses the cluster network, it is gone when this returns.
 pub(crate) async fn delete_network(env: &Env, id: &DockerId) -> Result<()> {
     remove_reservation(env, id).await?;
-    pinned_subnets::withdraw(env, &env.state.network(id).unwrap_or_default().settings.subnets)
-        .await;
     let released = env.state.change(|all| all.docker.remove(id))?;
     env.networks_changed.notify_one();
     let Some(network) = released else { return Ok(()) };

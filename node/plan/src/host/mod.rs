@@ -8,6 +8,7 @@
 //! | `tunnels` | tunnel source and destination addresses |
 //! | `lb` | the backends of virtual addresses |
 //! | `firewall` | the packet filter |
+//! | `host_rules` | the subnets and interfaces that the user's own rules name |
 //! | `policy` | routing rules |
 //! | `publish` | published ports |
 //! | `host_ports` | service ports in `host` mode |
@@ -29,6 +30,7 @@ pub mod desired;
 pub mod dns;
 pub mod firewall;
 pub mod host_ports;
+pub mod host_rules;
 pub mod ipsec;
 pub mod lb;
 pub mod links;

@@ -14,7 +14,7 @@ use netnode_plan::{host::publish::Published, records::ServiceRecord};
 use super::{Inputs, fault, limit, network_fault, warning};
 use crate::{
     cluster::{projects, tables::cluster_table},
-    diagnose::Context,
+    diagnose::{Context, differences::lost_restrictions},
     networks::api,
 };
 
@@ -84,6 +84,13 @@ pub(crate) async fn setup(context: &Context) -> DockerSetup {
 pub(super) async fn ignored_defaults(context: &Context) -> Vec<Finding> {
     let Some(docker) = &context.docker else { return Vec::new() };
     netnode_docker::check_defaults(docker).await
+}
+
+/// Reports the rules and defaults of this host that Docker's containers escape on netnode's networks.
+pub(super) async fn escaped_restrictions(context: &Context) -> Vec<Finding> {
+    let Some(docker) = &context.docker else { return Vec::new() };
+    let lost = lost_restrictions(context, &netnode_docker::used_networks(docker).await).await;
+    lost.into_iter().map(|what| fault(Cause::Network, what)).collect()
 }
 
 /// Reports the containers that netnode has kept from restarting.

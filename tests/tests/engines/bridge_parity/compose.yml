@@ -39,7 +39,6 @@ services:
     <<: *container
     container_name: on-lan
     networks: { main: {}, lan: { ipv4_address: 192.0.2.200 } }
-    ports: ["8580:80"]
   web:
     <<: *container
     networks: [auto]

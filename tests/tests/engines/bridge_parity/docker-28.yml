@@ -5,7 +5,13 @@ services:
     stop_signal: KILL
     container_name: v6-server
     networks: [only6]
-    ports: ["8280:80"]
+    ports: ["[::]:8280:80"]
+    labels: { netnode.egress: "::/0" }
+  v6-client:
+    image: stand-in
+    stop_signal: KILL
+    container_name: v6-client
+    networks: [only6]
   dual-client:
     networks: { only6: {} }
   multi:

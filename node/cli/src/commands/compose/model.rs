@@ -9,7 +9,7 @@ use std::{
 
 use ipnet::IpNet;
 use netnode_api::{
-    compose::PROJECT_LABEL,
+    compose::{BRIDGE_NAME_OPTION, DockerDefaults, PROJECT_LABEL},
     networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
 };
 use serde::{
@@ -24,8 +24,8 @@ const COPIED_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "encrypted"]
 /// The prefixes of the labels that have a meaning for Compose or netnode, and that a file therefore can't set.
 const RESERVED_LABELS: [&str; 2] = ["com.docker.compose.", "netnode."];
 /// A cluster network has at most 64 labels of 256 bytes, and netnode needs some of them.
-const MAX_LABELS: usize = 56;
-const MAX_LABEL_LEN: usize = 256;
+pub(super) const MAX_LABELS: usize = 56;
+pub(super) const MAX_LABEL_LEN: usize = 256;
 /// The IPAM drivers whose work netnode's own driver does.
 const REPLACED_IPAM_DRIVERS: [&str; 4] = ["", "default", "netnode", "null"];
 /// The addresses of a range that containers may not get: the gateway and both ends of the subnet.
@@ -205,6 +205,12 @@ impl Project {
         };
         wanted.labels.extend(network.copied_labels());
         wanted.options.retain(|name, value| !is_ignored_option(name, value));
+        // The plugin compares these options with each host's rules and defaults.
+        let kept = network.driver_opts.clone().into_iter();
+        wanted.labels.extend(kept.filter(|(name, _)| {
+            name == BRIDGE_NAME_OPTION
+                || name.rsplit('.').next().is_some_and(DockerDefaults::can_restrict)
+        }));
         if let Some((name, value)) =
             wanted.options.iter().find(|it| !COPIED_OPTIONS.contains(&it.0.as_str()))
         {

@@ -10,7 +10,7 @@ use crate::{env::Env, error::Result, labels::names::compose_project, services::u
 
 impl Holders {
     /// Records what an earlier release has run on this host, when Docker first answers after netnode's start.
-    pub(super) async fn inherit(&self, env: &Env) -> Result<()> {
+    pub(crate) async fn inherit(&self, env: &Env) -> Result<()> {
         self.has_inherited.get_or_try_init(|| self.record_inherited(env)).await.copied()
     }
 

@@ -109,6 +109,16 @@ pub(super) fn elements(read: AttributeReader<'_>) -> impl Iterator<Item = (Vec<u
     list.filter_map(element)
 }
 
+/// Decodes the keys in one dump message, each with whether it ends an interval.
+pub(super) fn keys(read: AttributeReader<'_>) -> impl Iterator<Item = (Vec<u8>, bool)> {
+    let list = read.nested(set::LIST_ELEMENTS).map(AttributeReader::all).into_iter().flatten();
+    list.filter_map(|(_, bytes)| {
+        let element = AttributeReader(bytes);
+        let key = element.nested(set::ELEM_KEY)?.get(data::VALUE)?.to_vec();
+        Some((key, element.number(set::ELEM_FLAGS) == Some(set::INTERVAL_END)))
+    })
+}
+
 /// Decodes the value of a map element. A jump is represented by the name of its chain.
 fn element_value(read: AttributeReader<'_>) -> Option<Vec<u8>> {
     match read.nested(data::VERDICT).and_then(verdict) {

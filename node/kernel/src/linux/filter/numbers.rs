@@ -112,6 +112,8 @@ pub(super) mod set {
     pub(in super::super) const ELEM_KEY: u16 = 1;
     pub(in super::super) const ELEM_DATA: u16 = 2;
     pub(in super::super) const ELEM_FLAGS: u16 = 3;
+    /// `NFT_SET_ELEM_INTERVAL_END`.
+    pub(in super::super) const INTERVAL_END: u32 = 1;
     pub(in super::super) const ELEM_TIMEOUT: u16 = 4;
     pub(in super::super) const ELEM_EXPIRATION: u16 = 5;
     pub(in super::super) const ELEM_EXPRESSION: u16 = 7;
