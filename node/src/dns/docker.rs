@@ -40,9 +40,9 @@ impl Container {
         self.0.push(Endpoint { key: key.to_owned(), network: local.network, addresses });
     }
 
-    /// Whether the container is on an IPv6-only network, for which Docker adds no gateway.
-    pub(super) fn may_lack_gateway(&self) -> bool {
-        self.0.iter().any(|it| it.addresses.iter().all(IpAddr::is_ipv6))
+    /// Whether the container is on a macvlan or IPv6-only network, for which Docker adds no gateway.
+    pub(super) fn may_lack_gateway(&self, is_on_wire: impl Fn(NetworkId) -> bool) -> bool {
+        self.0.iter().any(|it| is_on_wire(it.network) || it.addresses.iter().all(IpAddr::is_ipv6))
     }
 
     /// Returns the container's entry in the Docker inventory, or `None` until Docker has described it.

@@ -51,6 +51,7 @@ struct Network {
     name: String,
     subnets: Vec<IpNet>,
     internal: bool,
+    is_on_wire: bool,
 }
 
 /// The inputs to a lookup, which share one lock.
@@ -83,6 +84,11 @@ struct NameData {
 }
 
 impl NameData {
+    fn may_lack_gateway(&self, path: &str) -> bool {
+        let is_on_wire = |id| self.networks.get(&id).is_some_and(|it| it.is_on_wire);
+        self.containers.get(path).is_some_and(|it| it.may_lack_gateway(is_on_wire))
+    }
+
     fn podman_container(&self, path: &str) -> Option<podman::Container<'_>> {
         Some(podman::Container { id: self.podman_ids.get(path)?, all: &self.podman_networks })
     }
@@ -184,7 +190,8 @@ impl NameStore {
             let record = &entry.record;
             let name = record.name.as_str().to_ascii_lowercase();
             let subnets = record.subnets.iter().map(|subnet| subnet.prefix).collect();
-            networks.insert(id, Network { name, subnets, internal: record.options.internal });
+            let (internal, is_on_wire) = (record.options.internal, record.driver.is_on_wire());
+            networks.insert(id, Network { name, subnets, internal, is_on_wire });
             removed.remove(&id);
         }
         *before = catalog.clone();
@@ -456,15 +463,12 @@ impl SandboxNames {
         let Some(container) = data.containers.get(&self.path) else { return Upstreams::Host };
         let index = self.store.inventory.read();
         let leaves_it_to_engine = uses_engine && !is_restricted && index.is_connected();
-        if leaves_it_to_engine && !container.may_lack_gateway() {
+        if leaves_it_to_engine && !data.may_lack_gateway(&self.path) {
             return Upstreams::EngineOnly;
         }
         let described = container.find_description(&index);
         match described.as_ref().and_then(|it| it.resolver.dns_settings()) {
-            Some(dns) if dns.lacks_gateway && !is_restricted => {
-                docker::restricted_upstreams(dns, false, is_on_network)
-            }
-            Some(_) if leaves_it_to_engine => Upstreams::EngineOnly,
+            Some(dns) if leaves_it_to_engine && !dns.lacks_gateway => Upstreams::EngineOnly,
             Some(dns) if is_restricted => docker::restricted_upstreams(
                 dns,
                 self.store.policies.limits_names(&self.path),
@@ -536,7 +540,7 @@ impl Names for SandboxNames {
     }
 
     fn may_lack_gateway(&self) -> bool {
-        self.store.read().containers.get(&self.path).is_some_and(Container::may_lack_gateway)
+        self.store.read().may_lack_gateway(&self.path)
     }
 
     fn certainty(&self) -> Certainty {

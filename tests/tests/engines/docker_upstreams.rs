@@ -13,7 +13,8 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use crate::{
-    docker::CREATE,
+    docker::{CREATE, wait_network},
+    docker_networks::overlay,
     outside::{
         HEALTHY, HOSTS_RESOLVER, Outside, REFUSING, SLOW, WEB_V4, kill_switch, look_up, run_in,
     },
@@ -79,6 +80,28 @@ async fn lookups_reach_the_same_resolvers_while_dockerd_is_down(mut engines: Eng
                 "{name}"
             );
         }
+    }
+}
+
+on_old_and_new_docker!(containers_without_dockers_gateway_resolve_external_names, 1);
+async fn containers_without_dockers_gateway_resolve_external_names(mut engines: Engines) {
+    let outside = Outside::start(&mut engines);
+    let (machine, client) = (&engines.machines[0], engines.cluster.nodes[0].client());
+    let lan = [
+        "netnode",
+        "--opt=netnode.driver=macvlan",
+        "--opt=parent=eth0",
+        "--subnet=192.0.2.0/24",
+        "--ip-range=192.0.2.192/28",
+        "lan",
+    ];
+    machine.docker(&[&CREATE[..], &lan].concat()).await.unwrap();
+    client.create_network(&overlay("only6", &["fd00:46::/64"])).await.unwrap();
+    wait_network(machine, "only6", true).await;
+    for network in ["lan", "only6"] {
+        let pid = machine.container(network, &["--network", network], &[]).await.unwrap();
+        let seen = observe(machine, &outside, pid, network).await;
+        assert_eq!(seen, (WEB_V4.into(), vec![HOSTS_RESOLVER.into()]), "{network}");
     }
 }
 

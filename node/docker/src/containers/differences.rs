@@ -86,26 +86,26 @@ pub(super) fn is_without_ipv4(env: &Env, join: &Join, endpoint: &Endpoint) -> bo
         && !env.state.is_old_network(&join.network_id)
 }
 
-/// Whether a running container has Docker's gateway. Returns `None` unless all its external networks are netnode's, and
-/// have only IPv6.
-pub(super) fn ipv6_only_gateway(env: &Env, container: &Container) -> Option<bool> {
+/// Whether Docker has given a running container no gateway, because all its networks do without the gateway bridge.
+pub(super) fn lacks_gateway(env: &Env, container: &Container) -> bool {
     let config = &container.host_config;
     let has_ports = !config.port_bindings.is_empty() || config.publish_all_ports;
-    let mut has_gateway = None;
-    for on in container.network_settings.networks.values() {
-        if needs_bridge(&env.state.network(&on.network_id)?) {
-            on.has_only_ipv6().then_some(())?;
-            let needs = has_ports || env.state.is_old_network(&on.network_id);
-            *has_gateway.get_or_insert(false) |= needs;
-        }
-    }
-    has_gateway
+    container.network_settings.networks.values().all(|on| {
+        let omits_gateway =
+            on.has_only_ipv6() && !has_ports && !env.state.is_old_network(&on.network_id);
+        env.state.network(&on.network_id).is_some_and(|it| omits_gateway || !needs_bridge(&it))
+    })
 }
 
 /// Reports a running container that has IPv4 only because of Docker's gateway bridge.
 pub(super) fn ipv4_note(env: &Env, container: &Container) -> Option<Note> {
-    let is_unwanted = !container.config.labels.contains_key(EGRESS_LABEL);
-    (is_unwanted && ipv6_only_gateway(env, container)?).then(|| {
+    let is_unwanted = !container.config.labels.contains_key(EGRESS_LABEL)
+        && container.network_settings.networks.values().all(|on| {
+            env.state
+                .network(&on.network_id)
+                .is_some_and(|it| on.has_only_ipv6() || it.settings.internal)
+        });
+    (is_unwanted && !lacks_gateway(env, container)).then(|| {
         Note::fault(format!(
             "the container's networks have only IPv6, but it has IPv4 through {GATEWAY_NETWORK}. To prevent that, {IPV4_REMEDY}"
         ))

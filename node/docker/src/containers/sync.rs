@@ -210,8 +210,11 @@ pub(crate) async fn container_info(
     record_attempt("read Docker's version", dns.as_ref().err());
     info.prefers_project = prefers_project(env, container);
     let dns = dns.unwrap_or_default().with_servers(&container.host_config.dns);
-    let lacks_gateway = differences::ipv6_only_gateway(env, container) == Some(false);
-    info.dns = Some(DnsSettings { lacks_gateway, ..dns });
+    let lacks_gateway = differences::lacks_gateway(env, container);
+    // Without IPv4, the container couldn't reach the host's resolvers itself.
+    let uses_host_namespace = dns.uses_host_namespace
+        || (lacks_gateway && joined.values().any(ContainerNetwork::has_only_ipv6));
+    info.dns = Some(DnsSettings { uses_host_namespace, lacks_gateway, ..dns });
     Ok(info)
 }
 
