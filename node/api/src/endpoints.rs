@@ -158,6 +158,7 @@ pub struct ChangeEndpoint {
     /// back; the endpoint keeps its addresses until it is detached.
     pub netns: Option<String>,
     /// Replaces the endpoint's network policy identity and rules. The request returns when this host enforces them.
+    /// A policy that exceeds a limit is refused, and the previous policy stays in effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<EndpointPolicy>,
     /// Reject the request if `policy` can't be enforced. Set this only while the container is starting, when an error
@@ -168,6 +169,19 @@ pub struct ChangeEndpoint {
     /// it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prepare: Option<PrepareContainer>,
+    /// Replaces the host ports that Docker publishes for the container, so that ingress rules apply to their clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub docker_ports: Option<DockerPorts>,
+}
+
+/// The host ports that Docker publishes for a container.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DockerPorts {
+    /// The port mappings, each as `[ADDRESS:]HOSTPORT:PORT[/PROTOCOL]`. Both ports may be ranges.
+    pub published: Vec<String>,
+    /// Whether Docker publishes no further ports. Until then, Docker's proxy can't connect to a restricted port.
+    pub is_complete: bool,
 }
 
 /// What a container needs before its process starts. If its network namespace exists, the request returns when the

@@ -105,7 +105,7 @@ pub struct Policy {
     pub notes: Vec<String>,
     /// Whether the rules are in effect. The value is `enforced`, `unused` (no running container has the rules),
     /// `unverified` (a host has not reported its containers) or `kept` (the network does not exist). Any other value,
-    /// such as `published-port`, names the first problem in `gaps`.
+    /// such as `other-network`, names the first problem in `gaps`.
     #[serde(default)]
     pub status: String,
     /// The ways in which traffic can bypass the rules, and the mistakes in the rules. Each entry includes a remedy.

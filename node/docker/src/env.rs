@@ -8,7 +8,8 @@ use netnode_runtime::timers::Retry;
 use tokio::sync::{Notify, OnceCell};
 
 use crate::{
-    CheckRules, Config, Inventory, Notes, Shutdown, engine::Engine, error::Result, state::State,
+    CheckIntent, CheckRules, Config, Inventory, Notes, Shutdown, engine::Engine, error::Result,
+    state::State,
 };
 
 /// The time allowed for netnode to open its control socket. Docker itself times out after 30 s.
@@ -21,6 +22,7 @@ pub(crate) struct Env {
     pub(crate) driver: String,
     pub(crate) cleanup_period: Duration,
     pub(crate) check_rules: CheckRules,
+    pub(crate) check_intent: CheckIntent,
     pub(crate) node: Client,
     pub(crate) engine: Engine,
     pub(crate) state: State,
@@ -53,6 +55,7 @@ impl Env {
             driver: config.driver(),
             cleanup_period: config.cleanup_period,
             check_rules: config.check_rules,
+            check_intent: config.check_intent,
             node: Client::new(config.node),
             engine: Engine::new(&config.engine),
             state: State::load(&config.state),

@@ -88,7 +88,7 @@ pub use inventory::{
     BoundRange, DockerPort, Index, Inventory, Listing, LocalContainer, Resolution, Resolver,
 };
 pub use keys::KEY;
-pub use labels::policy::{CheckRules, ignored_network_labels};
+pub use labels::policy::{CheckIntent, CheckRules, ignored_network_labels};
 pub use netnode_lifecycle::{
     cluster::{CLAIMS_TABLE, KEPT_TABLE},
     docker::PROVISIONAL_PREFIX,
@@ -135,6 +135,8 @@ pub struct Config {
     pub api: PathBuf,
     /// Validates policy rules, whose syntax the daemon defines.
     pub check_rules: CheckRules,
+    /// Finds the rules for which a new service is refused.
+    pub check_intent: CheckIntent,
     /// Lets the daemon wait for Docker's open requests before it stops.
     pub shutdown: Shutdown,
 }

@@ -2,12 +2,15 @@
 //!
 //! Unknown fields are ignored, and `null` is treated as an empty value.
 
+use netnode_api::values::Protocol;
 use netnode_lifecycle::{
     docker::{Options, or_default, text},
     ids::DockerId,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
+
+use crate::engine::ListedPort;
 
 /// The `RequestAddress` option that holds the container's MAC address.
 pub(crate) const MAC_ADDRESS: &str = "com.docker.network.endpoint.macaddress";
@@ -63,14 +66,37 @@ pub(crate) struct JoinOptions {
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "PascalCase", default)]
 pub(crate) struct PortMapping {
+    /// The IP protocol number.
+    proto: u8,
+    port: u16,
+    host_port: u16,
+    host_port_end: u16,
     /// Empty if Docker's default bind address applies.
     #[serde(rename = "HostIP", deserialize_with = "or_default")]
     pub(crate) host_ip: String,
 }
 
+impl Join {
+    /// The ports that Docker is about to publish for the container. A public port is 0 if Docker has yet to choose it.
+    pub(crate) fn ports(&self) -> Vec<ListedPort> {
+        self.options.ports.iter().map(PortMapping::listed).collect()
+    }
+}
+
 impl PortMapping {
+    fn listed(&self) -> ListedPort {
+        let all = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+        let protocol = all.into_iter().find(|it| it.number() == self.proto);
+        ListedPort {
+            address: self.host_ip.clone(),
+            public_port: if self.host_port_end > self.host_port { 0 } else { self.host_port },
+            private_port: self.port,
+            protocol: protocol.map_or_default(|it| it.to_string()),
+        }
+    }
+
     pub(crate) fn is_ipv6(&self) -> bool {
         self.host_ip.contains(':')
     }

@@ -270,6 +270,7 @@ pub(crate) fn host() -> (TempDir, Config) {
         inventory: Inventory::default(),
         api: folder.path().join("docker.sock"),
         check_rules: |_| panic!("injected"),
+        check_intent: |_, _| None,
         shutdown: Shutdown::default(),
     };
     fs::write(&config.state, json!({ "networks": { "d1": linked_network() } }).to_string())

@@ -1,5 +1,4 @@
-//! Determines which clients can reach a container through its networks and published ports, and finds *gaps*: paths
-//! that bypass the policy rules which the user has written.
+//! Finds *gaps*: the ways in which a container's policy rules don't do what the user has written.
 
 #[cfg(test)]
 mod tests;
@@ -10,22 +9,16 @@ use alloc::{
     string::{String, ToString},
     vec::Vec,
 };
-use core::net::IpAddr;
-
-use ipnet::IpNet;
 
 use crate::{
     access::{
-        ANY_SUBJECT, Group, Identity, NONE, Ports, Rule, Rules, Source, Target, Workload, entries,
+        ANY_SUBJECT, Identity, NONE, Ports, Rule, Rules, Source, Target, Workload, entries,
         normalise,
     },
     host::{firewall::Bind, publish::Published},
-    records::{Direction, NetworkId, PolicyLabels, Protocol},
+    records::{Direction, NetworkId, PolicyLabels},
     tables::catalog::Catalog,
 };
-
-/// A server's port, or `None` for protocols such as ICMP.
-type Port = Option<(Protocol, u16)>;
 
 /// A container with all of its networks and published ports.
 #[derive(Clone, Debug, Default)]
@@ -36,10 +29,8 @@ pub struct Container {
     pub overlays: Vec<Overlay>,
     /// All other networks.
     pub other_networks: Vec<OtherNetwork>,
-    /// The ports that netnode publishes.
+    /// The ports that netnode or Docker publishes.
     pub published: Vec<Published>,
-    /// The ports that Docker publishes.
-    pub docker_ports: Vec<Published>,
 }
 
 /// A container's endpoint on a network that supports policies.
@@ -64,6 +55,10 @@ pub struct OtherNetwork {
     pub name: String,
     /// The destinations that the container can reach through the network, regardless of its egress rules.
     pub exit: Option<Exit>,
+    /// Whether the network is a bridge of the container's own Compose project, so that the rule `project` admits its
+    /// containers.
+    #[serde(default)]
+    pub is_projects: bool,
 }
 
 /// The destinations behind a network that doesn't apply egress rules.
@@ -74,24 +69,6 @@ pub enum Exit {
     Host,
     /// Every destination.
     Anywhere,
-}
-
-/// A path over which clients can reach a container.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Path<'a> {
-    /// The network with this name.
-    Network(&'a str),
-    /// A published port or range.
-    Published(&'a Published),
-}
-
-/// The clients that can connect on one path, in addition to the container's own host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Clients {
-    /// Every client that has access to the path.
-    Everyone,
-    /// The members of these groups, and the addresses in these blocks.
-    Only(Vec<Group>, Vec<IpNet>),
 }
 
 /// A path that bypasses a container's policy rules.
@@ -122,6 +99,19 @@ pub fn gaps(containers: &[Container]) -> Vec<Gap> {
         gaps.extend(it.egress_gaps().map(|it| gap(Direction::Egress, it)));
     }
     gaps
+}
+
+/// Describes the first mistake in a container's labels that makes a rule mean something else than the user intended.
+pub fn label_mistake(labels: &PolicyLabels, published: &[Published]) -> Option<String> {
+    let detached = labels.lists().find_map(|(direction, list)| {
+        let text = detached_port(direction, &entries(list).map(Into::into).collect::<Vec<_>>())?;
+        Some(format!("in its label netnode.{direction}, {text}"))
+    });
+    detached.or_else(|| {
+        let rules = Rules::parse(labels.allow.as_deref())?.valid;
+        let text = published.iter().find_map(|it| host_port_in_rule(&rules, published, it))?;
+        Some(format!("in its label netnode.allow, {text}"))
+    })
 }
 
 /// Warns about a port that is missing its colon, as in `web 5432`, because the rule then allows every port.
@@ -164,59 +154,7 @@ impl Overlay {
     }
 }
 
-impl Clients {
-    /// Whether a client can connect. The client of a published port has no identity.
-    pub fn includes(&self, client: &Identity, address: IpAddr) -> bool {
-        let Self::Only(groups, blocks) = self else { return true };
-        groups.iter().any(|it| client.0.contains(it))
-            || blocks.iter().any(|it| it.contains(&address))
-    }
-
-    fn nobody() -> Self {
-        Self::Only(Vec::new(), Vec::new())
-    }
-
-    fn of(workload: &Workload, port: Port, is_published: bool) -> Self {
-        let rules = workload.ingress.as_ref().filter(|it| !(is_published && it.is_public(port)));
-        let (mut groups, mut blocks) = (Vec::new(), Vec::new());
-        match rules {
-            _ if workload.is_pending => return Self::nobody(),
-            None => return Self::Everyone,
-            Some(rules) => {
-                for source in rules.peers(port) {
-                    match source {
-                        Source::Any => return Self::Everyone,
-                        Source::Block(block) => blocks.push(*block),
-                        _ if is_published => {}
-                        named => groups.extend(workload.groups(named)),
-                    }
-                }
-            }
-        }
-        Self::Only(groups, blocks)
-    }
-}
-
 impl Container {
-    /// Lists every path to one of the container's ports, with the clients that can use it.
-    pub fn reach(&self, port: Port) -> Vec<(Path<'_>, Clients)> {
-        let overlays = self.overlays.iter();
-        let overlays =
-            overlays.map(|it| (Path::Network(&it.network), Clients::of(&it.workload, port, false)));
-        let others =
-            self.other_networks.iter().map(|it| (Path::Network(&it.name), Clients::Everyone));
-        let published = self.all_published().filter(|it| target_of(it).contains(port));
-        let published = published.map(|it| {
-            let clients = match it.front.bind {
-                Bind::Address(address) if address.is_loopback() => Clients::nobody(),
-                _ if self.unfiltered_network_of(it).is_some() => Clients::Everyone,
-                _ => Clients::of(&self.workload(), port, true),
-            };
-            (Path::Published(it), clients)
-        });
-        overlays.chain(others).chain(published).collect()
-    }
-
     /// Merges the rules of all the container's overlays. The merged rules govern its published ports and its egress.
     pub fn workload(&self) -> Workload {
         let mut all = Workload::default();
@@ -224,123 +162,56 @@ impl Container {
         all
     }
 
-    /// The ports that netnode or Docker publishes.
-    pub fn all_published(&self) -> impl Iterator<Item = &Published> {
-        self.published.iter().chain(&self.docker_ports)
+    /// The ports that are published to other machines, but whose rules admit none of them.
+    pub fn closed_ports(&self) -> Vec<&Published> {
+        let Workload { ingress: Some(rules), covered, .. } = self.workload() else {
+            return Vec::new();
+        };
+        let is_closed = |published: &&Published| {
+            let ports = Ports::target_of(published);
+            let applies = |to: Option<Ports>| to.is_none_or(|it| it.overlaps(ports));
+            let admits = |it: &Rule<Source>| {
+                matches!(it.peer, Source::Any | Source::Block(_)) && applies(it.ports)
+            };
+            !is_loopback(published)
+                && covered.iter().any(applies)
+                && !rules.valid.iter().any(admits)
+        };
+        self.published.iter().filter(is_closed).collect()
     }
 
-    /// Returns the network through which Docker publishes this port, if policy rules don't apply on that network.
-    /// Docker publishes through a network that has its own gateway whenever the container is on such a network.
-    fn unfiltered_network_of(&self, published: &Published) -> Option<&str> {
-        let mut exits = self.other_networks.iter().filter(|it| it.exit == Some(Exit::Anywhere));
-        exits.next().filter(|_| self.docker_ports.contains(published)).map(|it| &*it.name)
-    }
-
-    fn own_rules(&self) -> impl Iterator<Item = &Rule<Source>> {
-        self.overlays.iter().flat_map(|it| &it.own).flat_map(|it| &it.valid)
-    }
-
-    /// Finds the networks and published ports through which any client can reach a port that the container's own rules
-    /// limit to specific clients. Network-wide rules, such as `isolate`, are ignored, because they aren't meant to
-    /// restrict the container's other networks or published ports.
+    /// Finds the networks on which the container's own rules don't apply, and the rules that name a host port.
+    /// Network-wide rules, such as `isolate`, are ignored, because they aren't meant to restrict other networks.
     fn ingress_gaps(&self) -> Vec<(&'static str, String)> {
-        if self.overlays.iter().all(|it| it.own.is_none()) {
+        let own: Vec<_> = self.overlays.iter().flat_map(|it| &it.own).collect();
+        let Some(all) = self.workload().ingress.filter(|_| !own.is_empty()) else {
+            return Vec::new();
+        };
+        let admits = |source| all.valid.contains(&Rule::on(source, None));
+        if admits(Source::Any) {
             return Vec::new();
         }
-        let (rules, mut gaps) = (self.workload().ingress, Vec::<(Path<'_>, _)>::new());
-        let is_for_all = |port| rules.iter().any(|it| it.peers(port).any(|it| *it == Source::Any));
-        let allows_nothing = self.own_rules().next().is_none();
-        for port in self.distinct_ports().into_iter().filter(|port| !is_for_all(*port)) {
-            let is_reserved = allows_nothing || self.own_rules().any(|it| it.covers(port));
-            for (path, clients) in self.reach(port) {
-                if clients != Clients::Everyone || gaps.iter().any(|(known, _)| *known == path) {
-                    continue;
-                }
-                let gap = match (path, port) {
-                    (Path::Published(to), Some(port)) if is_reserved => {
-                        Some(self.open_port(to, port))
-                    }
-                    (Path::Published(to), Some(port)) => self.host_port_in_rule(to, port),
-                    (Path::Network(name), _) if is_reserved => Some(self.open_network(name)),
-                    _ => None,
-                };
-                gaps.extend(gap.map(|gap| (path, gap)));
-            }
-        }
-        gaps.into_iter().map(|(_, gap)| gap).collect()
-    }
-
-    /// Splits the port space into ranges that all rules and published ports treat identically, and returns one port
-    /// from each range. Checking these ports covers every case.
-    fn distinct_ports(&self) -> BTreeSet<Port> {
-        let rules = self.overlays.iter().flat_map(|it| &it.workload.ingress);
-        let ranges = rules.flat_map(|it| &it.valid).filter_map(|it| it.ports);
-        let ranges = ranges.chain(self.all_published().map(target_of));
-        let starts = ranges.flat_map(|Ports { protocol, first, last }| {
-            [first, last.saturating_add(1)].map(|port| Some((protocol, port)))
-        });
-        starts.chain([None]).collect()
-    }
-
-    fn open_port(&self, published: &Published, port: (Protocol, u16)) -> (&'static str, String) {
-        let has_domain = |it: &Rule<Source>| {
-            it.covers(Some(port)) && matches!(&it.peer, Source::Name(name) if name.contains('.'))
-        };
-        let names = if self.own_rules().any(has_domain) {
-            " A name in a rule always means a container, never a host."
-        } else {
-            ""
-        };
-        let (any, block) = (Rule::on("any", Some(port)), Rule::on("192.168.1.0/24", Some(port)));
-        let limit = match self.unfiltered_network_of(published) {
-            Some(name) => format!(
-                "remove the container from network {name}, through which Docker publishes it"
-            ),
-            None => format!("limit it with a rule such as `{block}`"),
-        };
-        let text = format!(
-            "port {}/{} is restricted, but also published to everyone as {published}.{names} Stop publishing it, \
-             publish it on 127.0.0.1, or {limit}. If the port is meant to be public, add the rule `{any}`",
-            port.1, port.0
-        );
-        ("published-port", text)
-    }
-
-    fn host_port_in_rule(
-        &self,
-        published: &Published,
-        (protocol, port): (Protocol, u16),
-    ) -> Option<(&'static str, String)> {
-        let outer = Some((protocol, published.front.port.checked_add(port - published.to)?));
-        let is_target = self.all_published().any(|it| target_of(it).contains(outer));
-        let rule = self.own_rules().find(|it| !is_target && it.covers(outer))?;
-        let meant = Rule::on(&rule.peer, Some((protocol, port)));
-        let is_name = !matches!(rule.peer, Source::Block(_) | Source::Any);
-        let more = if is_name {
-            ", and stop publishing the port or limit it to an address block"
-        } else {
-            ""
-        };
-        let text = format!(
-            "the rule `{rule}` names the host's port, so {published} is published to everyone. Rules refer to the \
-             container's port; write `{meant}`{more}"
-        );
-        Some(("host-port", text))
-    }
-
-    fn open_network(&self, name: &str) -> (&'static str, String) {
-        if let Some(Overlay { subject, .. }) = self.overlays.iter().find(|it| it.network == name) {
-            let text = format!(
+        let overlays = self.overlays.iter().filter(|it| it.workload.ingress.is_none());
+        let overlays = overlays.map(|Overlay { network: name, subject, .. }| {
+            format!(
                 "no rule restricts it on network {name}, so every container there can connect. Run `netdbctl policy \
                  allow {name} none {subject}`, and then allow its clients on that network"
-            );
-            return ("other-network", text);
-        }
-        let text = format!(
-            "it is also on network {name}, where rules don't apply, so every container there can connect. Remove it \
-             from that network, and connect its clients to an overlay instead"
-        );
-        ("other-network", text)
+            )
+        });
+        let others =
+            self.other_networks.iter().filter(|it| !(it.is_projects && admits(Source::Project)));
+        let others = others.map(|OtherNetwork { name, is_projects, .. }| {
+            let remedy = if *is_projects { ", or accept that with the rule `project`" } else { "" };
+            format!(
+                "it is also on network {name}, where rules don't apply, so every container there can connect. Remove it \
+                 from that network and connect its clients to an overlay{remedy}"
+            )
+        });
+        let rules = own.into_iter().flat_map(|it| it.valid.clone()).collect();
+        let ports =
+            self.published.iter().filter_map(|it| host_port_in_rule(&rules, &self.published, it));
+        let networks = overlays.chain(others).map(|text| ("other-network", text));
+        networks.chain(ports.map(|text| ("host-port", text))).collect()
     }
 
     fn egress_gaps(&self) -> impl Iterator<Item = (&'static str, String)> {
@@ -362,10 +233,31 @@ impl Container {
     }
 }
 
-/// The container-side ports of a published port or range.
-pub fn target_of(published: &Published) -> Ports {
-    let last = published.to.saturating_add(published.front.count.saturating_sub(1));
-    Ports { protocol: published.front.protocol, first: published.to, last }
+/// Finds a rule that names the host's side of `published`, although no rule names the container's side.
+fn host_port_in_rule(
+    rules: &BTreeSet<Rule<Source>>,
+    all: &[Published],
+    published: &Published,
+) -> Option<String> {
+    let Published { front, to } = Some(published).filter(|it| !is_loopback(it))?;
+    (0..front.count).find_map(|offset| {
+        let [outer, inner] =
+            [front.port, *to].map(|first| Some((front.protocol, first.saturating_add(offset))));
+        let rule = rules.iter().find(|it| it.covers(outer))?;
+        let is_meant = rules.iter().any(|it| it.covers(inner))
+            || all.iter().any(|it| Ports::target_of(it).contains(outer));
+        (!is_meant).then(|| {
+            format!(
+                "the rule `{rule}` names the host's port of {published}. Rules refer to the container's port; write `{}`",
+                Rule::on(&rule.peer, inner)
+            )
+        })
+    })
+}
+
+/// Whether a port is published only to the host's own processes.
+pub fn is_loopback(published: &Published) -> bool {
+    matches!(published.front.bind, Bind::Address(at) if at.is_loopback())
 }
 
 /// Finds replicas whose policy labels differ, as after `docker compose up` on only one host, and rules added with

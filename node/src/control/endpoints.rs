@@ -9,12 +9,19 @@ use axum::{
 };
 use netdb::Name;
 use netnode_api::{
-    endpoints::{AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, Endpoint},
+    endpoints::{
+        AttachEndpoint, Backend, Bandwidth, ChangeBackend, ChangeEndpoint, DockerPorts, Endpoint,
+    },
     error::{Code, Problem},
     hosts::{Action, Kind},
 };
 use netnode_plan::{
-    host::{firewall, publish::PublishError, routed},
+    access,
+    host::{
+        firewall,
+        publish::{PublishError, Published},
+        routed,
+    },
     records::{self, NetworkId},
 };
 
@@ -30,7 +37,7 @@ use crate::{
     endpoints::{
         self, AttachRequest, BackendRequest, BackendUpdate, DetachError, EndpointChanges,
         UpdateError,
-        policy_labels::{fit_policy, parse_policy, policy_to_api},
+        policy_labels::{parse_policy, policy_to_api},
     },
     observe::journal::is_provisional,
     settings::DEFAULT_DNS,
@@ -228,10 +235,18 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
         weight: wanted.weight,
         key: wanted.key.map(validate_key).transpose()?,
         netns: wanted.netns,
-        policy: wanted.policy.map(fit_policy),
+        // An invalid rule allows nothing, which is safer for a running container than keeping its previous rules.
+        policy: wanted.policy.map(|it| parse_policy(it, false)).transpose()?,
+        docker_ports: wanted.docker_ports.map(parse_docker_ports).transpose()?,
         require_enforcement: wanted.require_enforcement,
         prepare: wanted.prepare,
     })
+}
+
+fn parse_docker_ports(wanted: DockerPorts) -> Result<access::DockerPorts, ApiError> {
+    let published = wanted.published.into_iter().map(|it| it.parse::<Published>().map_err(invalid));
+    let published = published.collect::<Result<_, _>>()?;
+    Ok(access::DockerPorts { published, is_complete: wanted.is_complete })
 }
 
 /// Validates an endpoint key, which is the caller's own ID for the endpoint.

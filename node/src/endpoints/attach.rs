@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use netdb::{Name, NetDb, Stopped};
 use netnode_kernel::{has_ipsec, has_v6};
 use netnode_plan::{
+    access::DockerPorts,
     host::{
         firewall::Bandwidth,
         links::{HOST, waiting_name},
@@ -292,6 +293,7 @@ impl Endpoints {
             fixed: self.addresses.without_pins(network, request.addresses),
             bandwidth: request.bandwidth,
             policy,
+            docker_ports: DockerPorts::default(),
             exit_mtu: listed.record.exit_mtu(),
             has_redirects: request.hand_over,
             dns_servers: request.dns_servers,

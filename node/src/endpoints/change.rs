@@ -7,6 +7,7 @@ use netdb::Name;
 use netnode_api::endpoints::PrepareContainer;
 use netnode_kernel::{Hold, open_sandbox};
 use netnode_plan::{
+    access::DockerPorts,
     host::{
         links::{HOST, Identity, Mark, waiting_name},
         planner::{Local, State},
@@ -40,6 +41,7 @@ pub(crate) struct Changes {
     pub(crate) weight: Option<u16>,
     pub(crate) key: Option<String>,
     pub(crate) policy: Option<PolicyLabels>,
+    pub(crate) docker_ports: Option<DockerPorts>,
     /// Whether to refuse a policy that can't be enforced.
     pub(crate) require_enforcement: bool,
     /// The path of the sandbox that the interface was put into, or [`HOST`].
@@ -71,6 +73,13 @@ impl Endpoints {
             if wanted == Changes::default() {
                 return Ok(self.get(id).ok_or_else(unknown)?);
             }
+        }
+        // The plugin reports Docker's ports whenever it inspects a container.
+        let is_known = |it: &mut DockerPorts| {
+            self.planning.locals().get(&id).is_some_and(|local| local.docker_ports == *it)
+        };
+        if wanted.docker_ports.take_if(is_known).is_some() && wanted == Changes::default() {
+            return Ok(self.get(id).ok_or_else(unknown)?);
         }
         let require_enforcement = wanted.require_enforcement;
         if require_enforcement && wanted.policy.is_some() {
@@ -253,12 +262,16 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
         weight,
         key,
         policy,
+        docker_ports,
         netns: _,
         require_enforcement: _,
         prepare: _,
     } = wanted;
     if let Some(policy) = policy {
         local.policy = policy;
+    }
+    if let Some(ports) = docker_ports {
+        local.docker_ports = ports;
     }
     local.key = key.or_else(|| local.key.take());
     if let Some(aliases) = aliases {

@@ -115,11 +115,14 @@ impl Flows {
         spawn_blocking(move || flows.read_denied()).await.ok().flatten().unwrap_or_default()
     }
 
+    /// Opens the networks' namespaces. Blocks the thread.
+    pub(super) fn kernel(&self) -> io::Result<FlowCounters> {
+        FlowCounters::new(&self.state_dir.join(StateEntry::Namespaces), self.sandboxes.clone())
+    }
+
     fn read_denied(&self) -> Option<BTreeMap<EndpointId, Denied>> {
         let (locals, catalog) = (self.planning.locals(), self.networks.catalog());
-        let kernel =
-            FlowCounters::new(&self.state_dir.join(StateEntry::Namespaces), self.sandboxes.clone())
-                .ok()?;
+        let kernel = self.kernel().ok()?;
         let mut namespaces = BTreeMap::new();
         let mut count = |netns, chain: String| {
             let chains = namespaces.entry(netns).or_insert_with_key(|it| match kernel.denied(it) {

@@ -19,6 +19,7 @@
 //! follow `docker_ports`. `routers` attaches the host to routed networks, and `device_gateways` attaches devices.
 //! `host_access` attaches the host to the overlays in that setting. `clashes` repairs duplicate allocations after a partition.
 //! `docker_rules` chooses the host's rules for the ports that Docker publishes.
+//! `open_connections` applies a first ingress rule to older connections.
 //! `resets` ends the connections to released addresses, and `pinning` chooses the addresses of placed services.
 //! `outside_docker` lists the Docker networks that other endpoints use.
 #![expect(
@@ -49,6 +50,7 @@ mod host_access;
 mod mesh;
 mod moves;
 mod network_uses;
+mod open_connections;
 mod pinning;
 pub(crate) mod policy_labels;
 mod redirects;

@@ -12,7 +12,7 @@ use netnode_api::{
 };
 use netnode_plan::{
     access::{Identity, Workload, entries, normalise},
-    exposure::OtherNetwork,
+    exposure::{OtherNetwork, label_mistake},
     host::{planner::Local, publish::Published},
     learned::Subject,
     records::{Backend, EndpointId, EndpointRecord, NetworkId, PolicyLabels, Record},
@@ -47,6 +47,10 @@ pub(crate) struct Details {
     pub(crate) is_docker: bool,
     pub(crate) published: Vec<Published>,
     pub(crate) docker_ports: Vec<Published>,
+    /// The number of ranges that `docker_ports` leaves out, so that it fits a response to another host.
+    pub(crate) omitted_ports: usize,
+    /// Whether the host applies ingress rules to all published ports, which release 0.5.0 doesn't.
+    pub(crate) covers_ports: bool,
     /// The container's networks that Docker manages.
     pub(crate) other_networks: Vec<OtherNetwork>,
     /// The reason why the host can't enforce the endpoint's rules.
@@ -63,7 +67,7 @@ impl Member {
             network: endpoint.network.parse().ok()?,
             name: Name::new(&endpoint.name).ok()?,
             service: endpoint.backend.as_ref().and_then(|it| Name::new(&it.service).ok()),
-            labels: fit_policy(endpoint.policy.clone()),
+            labels: to_labels(endpoint.policy.clone()),
             denied: Denied::default(),
             details: None,
         })
@@ -136,7 +140,7 @@ impl Member {
     }
 }
 
-/// Parses the policy of a new endpoint. With `validate`, invalid rules are rejected.
+/// Parses the policy of an endpoint, and refuses one that exceeds a limit. With `validate`, invalid rules are rejected.
 pub(crate) fn parse_policy(
     policy: EndpointPolicy,
     validate: bool,
@@ -151,20 +155,17 @@ pub(crate) fn parse_policy(
     Ok(labels)
 }
 
-/// Converts the policy of a running container to its stored form, truncating it if it is too large. This must never
-/// fail, because the container would then keep running without any restrictions.
-pub(crate) fn fit_policy(policy: EndpointPolicy) -> PolicyLabels {
-    let mut labels = to_labels(policy);
-    labels.truncate();
-    labels
-}
-
 /// Describes the first invalid rule of a policy.
 pub(crate) fn check_rules(policy: &EndpointPolicy) -> Option<String> {
     to_labels(policy.clone()).lists().find_map(|(direction, list)| {
         let error = entries(list).find_map(|entry| normalise(direction, entry).err())?;
         Some(format!("the label netnode.{direction} has an {error}. That rule allows nothing"))
     })
+}
+
+/// Describes the first rule that doesn't mean what its author intended, for a container with these published ports.
+pub(crate) fn check_intent(policy: &EndpointPolicy, published: &[Published]) -> Option<String> {
+    label_mistake(&to_labels(policy.clone()), published)
 }
 
 fn to_labels(policy: EndpointPolicy) -> PolicyLabels {

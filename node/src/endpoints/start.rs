@@ -153,6 +153,7 @@ impl Endpoints {
         tasks::stateless("the address monitor", self, Self::detach_reassigned);
         tasks::stateless("the announcer of released addresses", self, Self::announce_releases);
         tasks::stateless("the search for stale connections", self, Self::find_stale_connections);
+        tasks::stateless("the tracker of open connections", self, Self::follow_first_rules);
         tasks::stateless("the reader of pins", &self.addresses, Addresses::follow_pins);
         tasks::stateless("the router manager", self, Self::maintain_routers);
         tasks::stateless("the host access manager", self, Self::maintain_host_access);

@@ -17,6 +17,7 @@ use netdb::NetDb;
 use netnode_api::{doctor::Cause, policies::Denial};
 use netnode_kernel::{DenialLog, DeniedPacket, FlowCounters};
 use netnode_plan::{
+    access::Zone,
     host::{
         firewall::{DeniedPath, Firewall},
         links::Netns,
@@ -262,6 +263,15 @@ impl Recorder {
             DeniedPath::Translated => (Direction::Egress, format!("host (published for {to})")),
         };
         let describe = |(protocol, port): (Protocol, u16)| format!("{port}/{protocol}");
+        // The clients of Docker's ports are denied at the host's port, whereas a rule needs the container's port.
+        let is_at_host = path == DeniedPath::Published
+            && self.members.endpoints.planning.snapshot().zone_of(to) == Zone::Host;
+        let port = port.map(|(protocol, port)| {
+            let mut all = local.docker_ports.published.iter().filter(|_| is_at_host);
+            let found =
+                all.find_map(|it| it.single(port).filter(|it| it.front.protocol == protocol));
+            (protocol, found.map_or(port, |it| it.to))
+        });
         let port = port.map_or_else(|| Denial::NO_PORT.to_owned(), describe);
         let key = self.key(&Member::of_local(endpoint, local), direction);
         lock(&self.denials.0).add(key, (peer, Some(port)));

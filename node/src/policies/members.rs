@@ -1,6 +1,6 @@
 //! Describes this host's endpoints for policies, and combines the endpoints of any host into containers.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use netnode_docker::{Inventory, KEY};
 use netnode_plan::{
@@ -34,9 +34,11 @@ impl LocalMembers {
         let mut details = Details {
             sandbox: if local.netns == HOST { id.to_string() } else { local.netns.clone() },
             published: of_service.map(Published::from).chain(local.published.clone()).collect(),
+            covers_ports: true,
             ..Details::default()
         };
         if let Some(key) = local.key.as_deref().filter(|key| key.starts_with(KEY)) {
+            let listed = Arc::clone(&self.inventory.subscribe().borrow().networks);
             let index = self.inventory.read();
             let (ports, networks) = index.other_paths(key);
             details.is_docker = true;
@@ -44,6 +46,10 @@ impl LocalMembers {
             let other = |(name, leads_out): (&str, _)| OtherNetwork {
                 name: name.into(),
                 exit: Some(if leads_out { Exit::Anywhere } else { Exit::Host }),
+                is_projects: listed.iter().any(|(own, it)| {
+                    own.eq_ignore_ascii_case(name)
+                        && it.is_bridge_of(local.policy.project.as_deref())
+                }),
             };
             details.other_networks = networks.into_iter().map(other).collect();
         }
@@ -71,12 +77,12 @@ pub(super) fn container(catalog: &Catalog, host: &str, members: &[&Member]) -> C
                 OtherNetwork {
                     name: record.name.to_string(),
                     exit: leads_out.then_some(Exit::Anywhere),
+                    is_projects: false,
                 }
             })),
         }
         if let Some(details) = &member.details {
-            published.extend(details.published.iter().cloned());
-            container.docker_ports.clone_from(&details.docker_ports);
+            published.extend(details.published.iter().chain(&details.docker_ports).cloned());
             for other in &details.other_networks {
                 if !container.other_networks.contains(other) {
                     container.other_networks.push(other.clone());

@@ -24,6 +24,9 @@ use crate::{
     networks::Networks,
 };
 
+/// The number of a container's port ranges from Docker that one response to another host has room for.
+const MAX_REPORTED_RANGES: usize = 512;
+
 /// A cloneable handle to this host's records about policies.
 #[derive(Clone)]
 pub(crate) struct Policies {
@@ -54,6 +57,9 @@ impl Policies {
         for (id, local) in endpoints.planning.locals().iter() {
             let mut member = self.members.describe(*id, local);
             if let Some(details) = &mut member.details {
+                details.omitted_ports =
+                    details.docker_ports.len().saturating_sub(MAX_REPORTED_RANGES);
+                details.docker_ports.truncate(MAX_REPORTED_RANGES);
                 let checked = endpoints.check_policy(local).await;
                 details.obstacle = checked.err().map(|why| why.to_string());
                 details.rejection = endpoints.policy_rejection(*id, local);

@@ -129,13 +129,15 @@ fn invalid_policy_rules_fail_an_attach_and_block_traffic_if_set_on_a_running_con
     assert_eq!(links(&unused), ["lo"]);
 
     let job = attach(&site, 0, "job", "-n web");
-    for (label, is_open) in
-        [("lan", true), (&"lan,".repeat(2000), false), ("lan", true), ("lna", false)]
-    {
+    for (label, is_open) in [("lan", true), (&"none,".repeat(2000), true), ("lna", false)] {
         let policy =
             Some(EndpointPolicy { egress: Some(label.into()), ..EndpointPolicy::default() });
         let change = ChangeEndpoint { policy, ..ChangeEndpoint::default() };
-        daemon.ask(daemon.client.change_endpoint("job", &change)).unwrap();
+        let error = daemon.ask(daemon.client.change_endpoint("job", &change)).err();
+        assert_eq!(
+            error.is_some_and(|it| it.to_string().contains("4096 bytes")),
+            label.len() > 4096
+        );
         assert_eq!(ask(&job, "192.0.2.2:80").is_some(), is_open, "{label:.9}");
     }
     run(&site, 0, "policy ls", 0, &["invalid-rule", "of job has an invalid rule \"lna\""]);
@@ -208,6 +210,13 @@ fn the_why_command_names_the_denying_rules_and_suggests_a_label() {
         run(&site, 0, &format!("why {line}"), code, &parts);
     }
     run(&site, 0, "policy allow web app db:80", 0, &[]);
+    attach(&site, 0, "shop_admin", "-n web -p 8081:80 --allow client");
+    attach(&site, 0, "client", "-n web");
+    run(&site, 0, "why outside shop_admin", 1, &["netnode.allow: \"client,any:80\""]);
+    run(&site, 0, "why client 192.0.2.1:8081", 1, &["Connect to shop_admin:80"]);
+    run(&site, 0, "policy ls", 0, &["shop_admin publishes 8081:80/tcp, but"]);
+    run(&site, 0, "policy allow web none admin", 3, &["would not apply to shop_admin"]);
+    run(&site, 0, "endpoint detach shop_admin", 0, &[]);
     run(&site, 0, "why app-1 db:80", 0, &["the rules of db allow"]);
     run(&site, 0, "policy egress web app lan:80", 0, &[]);
     run(&site, 0, "why app-1 192.0.2.2:80", 0, &["the rules of app-1 allow"]);

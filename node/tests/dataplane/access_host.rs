@@ -6,12 +6,13 @@ use std::{
 };
 
 use netnode_api::{
-    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
+    endpoints::{AttachEndpoint, ChangeEndpoint, DockerPorts, Endpoint, EndpointState},
     policies::EndpointPolicy,
 };
 use netnode_plan::{access::Target, host::firewall::domain_set, records::Family};
 
 use crate::{
+    access_commands::run,
     daemon::until,
     handed_over::take,
     lab::{by_hand, in_shell},
@@ -41,6 +42,10 @@ fn site(test: &str) -> Option<Site> {
 
 fn egress(rules: &str) -> EndpointPolicy {
     EndpointPolicy { egress: Some(rules.into()), ..EndpointPolicy::default() }
+}
+
+fn allow(rules: &str) -> EndpointPolicy {
+    EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() }
 }
 
 fn attach(site: &Site, request: AttachEndpoint) -> Endpoint {
@@ -159,14 +164,13 @@ fn allow_rules_restrict_a_published_port_to_clients_in_the_listed_subnets() {
     else {
         return;
     };
-    let allow =
-        |rules: &str| EndpointPolicy { allow: Some(rules.into()), ..EndpointPolicy::default() };
-    let (job, endpoint) = start(&site, allow("proxy"));
+    let (job, endpoint) = start(&site, allow("any:80/udp"));
     let client = flow(site.outside(), "192.0.2.1:8080");
     client.ask().unwrap();
-    relabel(&site, &endpoint, allow("203.0.113.0/24:80/udp"));
-    assert!(client.poll().is_err());
-    call(site.outside(), "192.0.2.1:8080").unwrap();
+    for rules in ["proxy", "any:80", "203.0.113.0/24:80/udp"] {
+        relabel(&site, &endpoint, allow(rules));
+        assert!(client.poll().is_err(), "{rules}");
+    }
     for local in [site.host(0), &job] {
         flow(local, "192.0.2.1:8080").ask().unwrap();
     }
@@ -224,16 +228,77 @@ fn a_restricted_docker_container_is_blocked_until_its_gateway_bridge_port_is_kno
     site.daemons[0].until_ready(&endpoint);
     assert!(is_rejected(&job, HOST));
 
-    // Check that the address restriction also applies to traffic from the host, because Docker's userland proxy
-    // connects from there on behalf of any client.
-    let allow = Some("203.0.113.0/24:80/udp".into());
-    relabel(&site, &endpoint, EndpointPolicy { allow, ..egress("host") });
-    assert!(flow(&host, "198.51.100.5:80").poll().is_err());
-    call(&host, "198.51.100.5:80").unwrap();
-
+    relabel(&site, &endpoint, egress("host"));
+    flow(&job, HOST).ask().unwrap();
     by_hand(&job, "ip addr add 198.51.100.77/24 dev inner");
     by_hand(&job, "ip route replace default via 198.51.100.1 src 198.51.100.77");
     assert!(flow(&job, HOST).poll().is_err());
+}
+
+#[test]
+fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
+    let Some(mut site) =
+        site("dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow")
+    else {
+        return;
+    };
+    let (host, outside) = (site.host(0).to_owned(), site.outside().to_owned());
+    by_hand(&host, "ip link add docker_gwbridge up address 02:00:00:00:00:01 type bridge");
+    by_hand(&host, "ip addr add 198.51.100.1/24 dev docker_gwbridge");
+    let [job, other] = ["job", "other"].map(|name| site.lab.namespace(name));
+    serve_as(&job, "[::]:80", "job");
+    serve_as(&host, "[::]:8080", "proxy");
+    plug_into_docker(&host, &other, 2);
+    let (netns, policy) = ("host".into(), allow("web"));
+    let endpoint = attach(
+        &site,
+        AttachEndpoint { netns, policy, hand_over: true, ..AttachEndpoint::default() },
+    );
+    let report = |is_complete| {
+        let others = (10_000..10_600).map(|port| format!("{port}:81"));
+        let published = others.chain(["8080:80/udp".into(), "8080:80".into()]).collect();
+        ChangeEndpoint {
+            docker_ports: Some(DockerPorts { published, is_complete }),
+            ..ChangeEndpoint::default()
+        }
+    };
+    let clients = [
+        (&outside, "192.0.2.1:8080"),
+        (&outside, "[2001:db8::1]:8080"),
+        (&other, "198.51.100.1:8080"),
+    ];
+    let clients = clients.map(|(from, to)| flow(from, to));
+    let answered = || clients.each_ref().map(|it| it.poll().is_ok());
+    until("all clients reach the proxy", || answered() == [true; 3]);
+    change(&site, &endpoint, &report(false));
+    until("the port is closed before the container starts", || answered() == [false; 3]);
+
+    plug_into_docker(&host, &job, 3);
+    take(&host, &endpoint, &job);
+    let netns = Some(job.to_str().unwrap().into());
+    change(&site, &endpoint, &ChangeEndpoint { netns, ..ChangeEndpoint::default() });
+    until("the proxy is refused while it may have other ports", || {
+        is_rejected(&host, "198.51.100.3:80")
+    });
+    change(&site, &endpoint, &report(true));
+    until("the proxy connects", || call(&host, "198.51.100.3:80").is_ok());
+    site.daemons[0].kill();
+    site.daemons[0].start();
+    site.daemons[0].until_ready(&endpoint);
+    for own in ["127.0.0.1:8080", "[::1]:8080", "192.0.2.1:8080", "198.51.100.3:80"] {
+        call(&host, own).unwrap();
+    }
+    assert_eq!(answered(), [false; 3]);
+    until("the denial names the container's port", || {
+        drop(clients[0].poll());
+        run(&site, 0, "policy denied", 0, &[]).contains("192.0.2.2\tjob\t80/udp")
+    });
+    for (rules, expected) in
+        [("[2001:db8::/32]:80/udp", [false, true, false]), ("any:80/udp", [true; 3])]
+    {
+        relabel(&site, &endpoint, allow(rules));
+        until(rules, || answered() == expected);
+    }
 }
 
 #[test]

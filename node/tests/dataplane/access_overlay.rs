@@ -2,14 +2,14 @@
 
 use std::{
     io::Write,
-    net::SocketAddr,
+    net::{SocketAddr, TcpListener, TcpStream},
     path::PathBuf,
     process::{Command, Stdio},
 };
 
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState},
-    policies::EndpointPolicy,
+    policies::{ChangeRules, EndpointPolicy},
     services::CreateService,
 };
 
@@ -110,6 +110,35 @@ fn changing_a_clients_service_or_a_servers_policy_also_affects_established_flows
     db.relabel(&daemons[0], EndpointPolicy::default());
     until("no rules remain", || daemons.iter().all(|it| nft(it, "list tables").trim().is_empty()));
     until_open(&flows);
+}
+
+#[test]
+fn a_first_rule_applies_to_older_connections_even_if_the_server_sends_first() {
+    let test = "a_first_rule_applies_to_older_connections_even_if_the_server_sends_first";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let daemons = cluster(&lab, 1);
+    let daemon = &daemons[0];
+    let [db, app, job] = ["db", "app", "job"]
+        .map(|name| Container::start(&lab, daemon, name, EndpointPolicy::default()));
+    // The server's port is one that a client could have, so the port numbers don't reveal the direction.
+    let connect = |client: &Container, server: &Container, port| {
+        let at = SocketAddr::new(addresses(&server.endpoint)[0], port);
+        let listener = inside(&server.netns, || TcpListener::bind(at).unwrap());
+        let stream = inside(&client.netns, || TcpStream::connect(at).unwrap());
+        (stream, listener.accept().unwrap().0, listener)
+    };
+    let mut all =
+        [connect(&job, &db, 61_500), connect(&app, &db, 61_501), connect(&db, &job, 5432)];
+    let rules =
+        ChangeRules { subject: "db".into(), allow: vec!["app".into()], ..ChangeRules::default() };
+    daemon.ask(daemon.client.add_rules("web", &rules)).unwrap();
+    for (client, server, _) in &mut all {
+        server.write_all(b"!").unwrap();
+        client.set_nonblocking(true).unwrap();
+    }
+    let received = || all.each_ref().map(|(client, ..)| client.peek(&mut [0]).is_ok());
+    until("the allowed and the outbound connection continue", || received()[1..] == [true; 2]);
+    assert!(!received()[0]);
 }
 
 #[test]

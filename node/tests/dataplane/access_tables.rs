@@ -19,7 +19,7 @@ use netnode_api::{
     services::{CreateService, PublishedPort},
 };
 use netnode_plan::{
-    access::{Connection, Group, Identity, Rules, Workload, Zone},
+    access::{Connection, CoveredPorts, Group, Identity, Rules, Workload, Zone},
     records::Protocol,
 };
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
@@ -228,9 +228,13 @@ impl Site {
             stored.filter(|it| identity.names().chain(["any"]).any(|name| name == it.subject));
         let allow = stored.into_iter().flat_map(|it| &it.allow).chain(&policy.allow);
         let egress = stored.into_iter().flat_map(|it| &it.egress).chain(&policy.egress);
+        let ingress = Rules::parse(allow.map(String::as_str));
+        let has_own = policy.allow.is_some()
+            || stored.is_some_and(|it| it.subject != "any" && !it.allow.is_empty());
         Workload {
             identity,
-            ingress: Rules::parse(allow.map(String::as_str)),
+            covered: ingress.as_ref().map_or_default(|it| CoveredPorts::new(it, has_own)),
+            ingress,
             egress: Rules::parse(egress.map(String::as_str)),
             is_pending: policy.pending,
         }

@@ -128,6 +128,15 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     };
     let error = format!("{:#}", start("leaky", "bridge").await.unwrap_err());
     assert!(error.contains("the container is also on network bridge"), "{error}");
+    for (flags, why) in [
+        ("-l netnode.allow=any:8080 -p 8080:80", "write `any:80`"),
+        ("-l netnode.allow=any:8080 -l netnode.publish=8080:80", "write `any:80`"),
+        ("-l 'netnode.allow=job 5432'", "Write \"job:5432\""),
+    ] {
+        let run = format!("docker run --rm --network plain {flags} {IMAGE} true");
+        let error = format!("{:#}", machine.shell(&run).await.unwrap_err());
+        assert!(error.contains(why), "{error}");
+    }
     machine.docker(&["network", "create", "--internal", "inner"]).await.unwrap();
     start("tight", "inner").await.unwrap();
     wait_gap(node, "network inner, through which it can reach its host").await;
@@ -135,6 +144,13 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     // rules don't apply. netnode only reports that the rules can be bypassed.
     machine.shell("docker network connect bridge tight && docker restart -t0 tight").await.unwrap();
     wait_gap(node, "tight on host n1: it is also on network bridge, through which").await;
+    // So can its successor, as after an update.
+    until("the service is known", async || {
+        machine.docker(&["rm", "--force", "tight"]).await?;
+        start("tight", "bridge").await
+    })
+    .await
+    .unwrap();
     machine.docker(&["rm", "--force", "leaky", "tight"]).await.unwrap();
 
     let flags = ["null", "--label=netnode.allow=web", "labelled"];

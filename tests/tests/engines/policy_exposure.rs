@@ -1,5 +1,5 @@
 //! A property test with random sets of containers that have additional networks and published ports.
-//! [`Container::reach`] must list exactly the clients that can connect, and `policy ls` on every host must report
+//! [`Workload::allows`] must admit exactly the clients that can connect, and `policy ls` on every host must report
 //! exactly the ways in which those containers' rules can be bypassed.
 //!
 //! Set `NETDB_SEED` to replay a run.
@@ -23,8 +23,8 @@ use netdb_tests::{
 };
 use netnode_api::policies::{ChangeRules, Policy};
 use netnode_plan::{
-    access::{Group, Identity},
-    exposure::{self, Clients, Container, Exit, OtherNetwork, Overlay, Path as Way},
+    access::{Connection, Group, Identity, Workload},
+    exposure::{self, Container, Exit, OtherNetwork, Overlay, is_loopback},
     records::{
         Direction, Driver, NetworkId, NetworkOptions, NetworkRecord, PolicyLabels, Protocol,
         StoredRule,
@@ -85,6 +85,24 @@ async fn predicted_reachability_matches_real_connections(engines: Engines) {
     for (machine, name) in engines.machines.iter().flat_map(|it| BRIDGES.map(|name| (it, name))) {
         machine.docker(&["network", "create", name]).await.unwrap();
     }
+    // A new service with a gap would be refused, so let each name run once without labels.
+    let idle = |number: u16| Spec {
+        allow: None,
+        networks: vec![OVERLAYS[0]],
+        published: Vec::new(),
+        ..Spec::random(&mut ChaCha8Rng::seed_from_u64(0), number)
+    };
+    let idle: Vec<_> = (0..CONTAINERS).map(idle).collect();
+    try_join_all(idle.iter().map(|it| it.start(&engines.machines[it.host]))).await.unwrap();
+    for it in &idle {
+        let state = engines.cluster.nodes[it.host].state_dir().join("docker.json");
+        let is_known = async || {
+            ensure!(std::fs::read_to_string(&state)?.contains(&format!("\"{}\"", it.name)));
+            Ok(())
+        };
+        until("the host remembers the service", is_known).await.unwrap();
+        engines.machines[it.host].docker(&["rm", "--force", &it.name]).await.unwrap();
+    }
     let (mut total, mut open, mut gaps) = (0, 0, 0);
     for round in 0..few_or_many(2, 25) {
         let stack: Vec<_> = (0..CONTAINERS).map(|number| Spec::random(&mut rng, number)).collect();
@@ -114,7 +132,7 @@ async fn check_stack(engines: &Engines, stack: &[Spec]) -> Result<[usize; 3]> {
     }));
     let catalog = catalog(stack);
     let model: Vec<_> = stack.iter().map(|it| it.model(&catalog)).collect();
-    let cases: Vec<_> = peers.iter().map(|it| cases(it, &peers, &model)).collect();
+    let cases: Vec<_> = peers.iter().map(|it| cases(it, &peers, stack, &catalog)).collect();
     until("the connections match the model", async || {
         let mut wrong = Vec::new();
         for (peer, cases) in peers.iter().zip(&cases) {
@@ -163,36 +181,41 @@ async fn check_stack(engines: &Engines, stack: &[Spec]) -> Result<[usize; 3]> {
 fn cases(
     client: &Peer,
     peers: &[Peer],
-    model: &[Container],
+    stack: &[Spec],
+    catalog: &Catalog,
 ) -> BTreeMap<SocketAddr, (bool, String)> {
     let (identity, mut all) =
         (Identity([Group::Name(client.name.clone())].into()), BTreeMap::new());
-    for (server, container) in peers.iter().zip(model).filter(|(it, _)| it.name != client.name) {
-        for port in PORTS {
-            for (way, clients) in container.reach(Some((Protocol::Tcp, port))) {
-                let case = match way {
-                    Way::Network(name) => {
-                        let is_shared = OVERLAYS.contains(&name) || client.host == server.host;
-                        client.addresses.get(name).filter(|_| is_shared).map(|from| {
-                            ((server.addresses[name], port), clients.includes(&identity, *from))
-                        })
-                    }
-                    Way::Published(to) => {
-                        let is_open =
-                            clients.includes(&Identity::default(), host_address(client.host));
-                        // The model doesn't cover clients on the server's own host, because Docker's userland proxy
-                        // hides their address.
-                        let is_own =
-                            client.host == server.host && (is_open || client.addresses.is_empty());
-                        (!is_own || clients == Clients::Everyone)
-                            .then_some(((host_address(server.host), to.front.port), is_open))
-                    }
-                };
-                let describe = |(to, is_open): ((IpAddr, u16), _)| {
-                    (to.into(), (is_open, format!("{}:{port} by {way:?}", server.name)))
-                };
-                all.extend(case.map(describe));
-            }
+    for (server, spec) in peers.iter().zip(stack).filter(|(it, _)| it.name != client.name) {
+        let is_near = client.host == server.host;
+        for (name, port) in spec.networks.iter().flat_map(|name| PORTS.map(|port| (*name, port))) {
+            let is_overlay = OVERLAYS.contains(&name);
+            let Some(from) = client.addresses.get(name).filter(|_| is_overlay || is_near) else {
+                continue;
+            };
+            let workload =
+                Workload::new(spec.identity(), Some(&spec.labels()), network_id(name), catalog);
+            let is_open = !is_overlay
+                || workload.allows(Connection::Peer(&identity, *from), Some((Protocol::Tcp, port)));
+            all.insert(
+                (server.addresses[name], port).into(),
+                (is_open, format!("{}:{port} on {name}", server.name)),
+            );
+        }
+        let model = spec.model(catalog);
+        for to in &model.published {
+            // The server's host sees the own address of a local container, which none of the generated rules names.
+            let connection = match (is_near, client.addresses.is_empty()) {
+                (true, true) => Connection::Local,
+                (true, false) => Connection::Published([172, 16, 0, 2].into()),
+                (false, _) => Connection::Published(host_address(client.host)),
+            };
+            let is_open = !is_loopback(to)
+                && model.workload().allows(connection, Some((Protocol::Tcp, to.to)));
+            all.insert(
+                (host_address(server.host), to.front.port).into(),
+                (is_open, format!("{} by {to}", server.name)),
+            );
         }
     }
     all
@@ -273,21 +296,35 @@ impl Spec {
         Some(ChangeRules { subject: self.name.clone(), allow, ..ChangeRules::default() })
     }
 
+    fn labels(&self) -> PolicyLabels {
+        PolicyLabels { allow: self.allow.clone(), ..PolicyLabels::default() }
+    }
+
+    fn identity(&self) -> Identity {
+        Identity([Group::Name(self.name.clone())].into())
+    }
+
     fn model(&self, catalog: &Catalog) -> Container {
-        let labels = PolicyLabels { allow: self.allow.clone(), ..PolicyLabels::default() };
-        let identity = Identity([Group::Name(self.name.clone())].into());
         let (overlays, bridges): (Vec<&str>, _) =
             self.networks.iter().partition(|it| OVERLAYS.contains(it));
         let overlay = |name| {
-            Overlay::new((network_id(name), catalog), self.name.clone(), identity.clone(), &labels)
+            Overlay::new(
+                (network_id(name), catalog),
+                self.name.clone(),
+                self.identity(),
+                &self.labels(),
+            )
         };
-        let bridge = |name: &str| OtherNetwork { name: name.into(), exit: Some(Exit::Anywhere) };
+        let bridge = |name: &str| OtherNetwork {
+            name: name.into(),
+            exit: Some(Exit::Anywhere),
+            is_projects: false,
+        };
         Container {
             host: String::new(),
             overlays: overlays.into_iter().filter_map(overlay).collect(),
             other_networks: bridges.into_iter().map(bridge).collect(),
-            published: Vec::new(),
-            docker_ports: self.published.iter().map(|it| it.parse().unwrap()).collect(),
+            published: self.published.iter().map(|it| it.parse().unwrap()).collect(),
         }
     }
 

@@ -155,17 +155,11 @@ async fn policy_rules_added_with_netdbctl_and_network_isolation_survive_compose_
     say(node, "policy isolate shop_default --off").await.unwrap();
     compose(STACK, "up --detach web db cache").await;
     reaches("web", &["cache:80", "db:5432"]).await;
-    // Add a rule for `cache` while that service is stopped, so that the name matches nothing. Once the service runs,
-    // `policy ls` must report that the rule doesn't apply to it.
+    // The short name of a stopped service matches no container, so its rule would leave the service open.
     compose(STACK, "stop cache").await;
-    say(node, "policy allow shop_default none cache").await.unwrap();
-    compose(STACK, "start cache").await;
-    until("the rule is reported", async || {
-        ensure!(say(node, "policy ls").await?.contains("don't apply to shop_cache"));
-        Ok(())
-    })
-    .await
-    .unwrap();
+    let error = say(node, "policy allow shop_default none cache").await.unwrap_err();
+    assert!(format!("{error:#}").contains("would not apply to shop_cache"), "{error:#}");
+    say(node, "policy allow shop_default none shop_cache").await.unwrap();
     compose(STACK, "down").await;
     say(node, "policy rm shop_default db --all").await.unwrap();
     say(node, "network rm shop_default").await.unwrap();

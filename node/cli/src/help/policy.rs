@@ -12,8 +12,8 @@ Examples:
   netdbctl policy denied";
 
 pub(crate) const ALLOW: &str = "\
-A published port stays public unless a rule names an address block for it. Use
-the container's port in such a rule.
+Rules also cover published ports, whose clients must match `any` or an address
+block. Use the container's port in such a rule.
 
 Examples:
   netdbctl policy allow shop web db:5432

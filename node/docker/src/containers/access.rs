@@ -12,17 +12,16 @@ use netnode_api::{
     endpoints::{ChangeEndpoint, Endpoint},
     policies::EndpointPolicy,
 };
-use netnode_lifecycle::docker::EngineNetwork;
 use tokio::time::timeout;
 
 use crate::{
-    containers::deploy_labels::DeployLabels,
-    engine::{ApiState, Container, ContainerSummary},
+    containers::{deploy_labels::DeployLabels, exposure},
+    engine::{ApiState, Container, ContainerSummary, ListedPort},
     env::Env,
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     labels::{
-        names::{EGRESS_LABEL, Labels, dns_names},
+        names::{Labels, dns_names},
         policy::LabelPolicy,
     },
     notes::Note,
@@ -75,7 +74,7 @@ impl Policies {
         let policy = if let Some(container) = container {
             let ContainerSummary { id, labels, .. } = container;
             let mut policy = self.label_policy(env, id, labels).await.policy;
-            check_other_networks(env, container, &policy).await?;
+            exposure::check_new_service(env, container, &policy, &join.ports()).await?;
             self.remember_rules(env, id, labels, &policy).await?;
             if has_stored_rules(env).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;
@@ -100,21 +99,24 @@ impl Policies {
         Ok(Some(policy).filter(|policy| *policy != endpoint.policy))
     }
 
-    /// Sets the network policy of a running container's endpoint. This also unblocks an endpoint whose traffic was
+    /// Sets the network policy and Docker's ports of a running container's endpoint. This also unblocks an endpoint whose traffic was
     /// dropped while its rules were unknown.
     pub(crate) async fn update_policy(
         &self,
         env: &Env,
-        Container { id, name, config, .. }: &Container,
+        Container { id, name, config, network_settings, .. }: &Container,
         ContainerEndpoint { key, endpoint, .. }: &ContainerEndpoint,
         mut policy: EndpointPolicy,
     ) -> Result<()> {
         let remembered = self.remember_rules(env, id, &config.labels, &policy).await;
         add_name(env, &mut policy, (name, &config.labels), endpoint).await?;
-        if policy != endpoint.policy {
-            let change = ChangeEndpoint { policy: Some(policy), ..ChangeEndpoint::default() };
-            ignore_not_found(env.node.change_endpoint(key, &change).await)?;
-        }
+        let bound: Vec<_> = ListedPort::all(&network_settings.ports).collect();
+        let change = ChangeEndpoint {
+            policy: Some(policy).filter(|policy| *policy != endpoint.policy),
+            docker_ports: Some(exposure::docker_ports(&bound)),
+            ..ChangeEndpoint::default()
+        };
+        ignore_not_found(env.node.change_endpoint(key, &change).await)?;
         remembered
     }
 
@@ -155,40 +157,6 @@ async fn joining_container(env: &Env, join: &Join) -> Option<ContainerSummary> {
     let endpoints = env.engine.network(&join.network_id).await.ok()?.containers;
     let endpoint = endpoints.values().find(|it| it.endpoint_id == join.endpoint_id)?;
     env.engine.container_named(&endpoint.name).await.ok()?
-}
-
-/// Refuses to start a new container that has egress rules and is also on a non-internal network of another driver,
-/// through which it could bypass those rules. A container that has run before must still be able to restart, so
-/// `doctor` reports it instead.
-async fn check_other_networks(
-    env: &Env,
-    container: &ContainerSummary,
-    policy: &EndpointPolicy,
-) -> Result<()> {
-    let allows_all = |list: &str| list.split([',', ' ']).any(|it| it.eq_ignore_ascii_case("any"));
-    let joined = &container.network_settings.networks;
-    if !container.is_new() || joined.len() < 2 || policy.egress.as_deref().is_none_or(allows_all) {
-        return Ok(());
-    }
-    let all = env.engine.networks().await?;
-    let is_joined = |it: &&EngineNetwork| {
-        joined
-            .iter()
-            .any(|(name, on)| it.id == on.network_id || it.id == *name || it.spec.name == *name)
-    };
-    let Some(exit) =
-        all.iter().filter(is_joined).find(|it| it.driver != env.driver && !it.spec.internal)
-    else {
-        return Ok(());
-    };
-    Err(format!(
-        "the label {EGRESS_LABEL} of container {} can't be enforced, because the container is also on network {}, \
-         through which it could reach any destination. Remove the container from that network, or remove the \
-         label",
-        container.name(),
-        exit.spec.name
-    )
-    .into())
 }
 
 /// Whether any policy rules exist that might apply to this endpoint. Used when Docker's API can't tell which container

@@ -5,6 +5,7 @@ mod deploy_labels;
 mod differences;
 mod driver;
 pub(crate) mod events;
+mod exposure;
 pub(crate) mod failed_restarts;
 mod gateway;
 pub(crate) mod hand_over;

@@ -31,9 +31,7 @@ use crate::{
 
 /// Docker's default network, on which containers have no names.
 const DEFAULT_BRIDGE: &str = "bridge";
-/// The maximum number of port ranges in [`LocalContainer::bound_ports`], and the maximum number of ports in one range.
-/// The limits keep that list small, because it is sent to other hosts on request.
-const MAX_BOUND_RANGES: usize = 512;
+/// The maximum number of ports in one range of [`LocalContainer::bound_ports`].
 const MAX_RANGE_LEN: u16 = 1024;
 
 /// A container's entry in the inventory. All DNS names are in lower case.
@@ -244,7 +242,9 @@ pub(crate) fn docker_ports(container: &Container) -> Vec<PublishedPort> {
 }
 
 /// Combines the ports that Docker has published into ranges.
-fn bound_ports<'a>(bindings: impl IntoIterator<Item = &'a ListedPort>) -> Vec<BoundRange> {
+pub(crate) fn bound_ports<'a>(
+    bindings: impl IntoIterator<Item = &'a ListedPort>,
+) -> Vec<BoundRange> {
     let mut ranges: Vec<Published> = Vec::new();
     for port in bindings.into_iter().filter_map(ListedPort::mapping).collect::<BTreeSet<_>>() {
         let continues = |Published { front, to }: &Published| {
@@ -259,9 +259,9 @@ fn bound_ports<'a>(bindings: impl IntoIterator<Item = &'a ListedPort>) -> Vec<Bo
             _ => ranges.push(port),
         }
     }
-    // The ports on all addresses come first, because they matter most if the list is cut.
+    // The ports on all addresses come first, because they matter most to a report that lists only some.
     ranges.sort_by_key(|it| it.front.bind != Bind::Any);
-    ranges.into_iter().take(MAX_BOUND_RANGES).map(BoundRange).collect()
+    ranges.into_iter().map(BoundRange).collect()
 }
 
 /// Ports that Docker has published. The saved inventory and the control API write even a single port as a range:

@@ -22,8 +22,8 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use described::docker_ports;
 pub use described::{BoundRange, LocalContainer};
+pub(crate) use described::{bound_ports, docker_ports};
 pub use listing::Listing;
 use netnode_api::{compose::Projects, services::PublishedPort};
 use netnode_lifecycle::docker::EngineNetwork;

@@ -1,11 +1,11 @@
 //! Derives a container's network policy from its labels. This module does no I/O.
 //!
-//! A label that is misspelt, misplaced or too long becomes an invalid rule. Unlike `none`, an invalid rule also
-//! closes published ports, which the label may have been meant to restrict.
+//! A label that is misspelt, misplaced or too long becomes an invalid rule, which allows nothing and is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netnode_api::policies::EndpointPolicy;
+use netnode_api::{policies::EndpointPolicy, values::published::Published};
+use netnode_lifecycle::docker::COMPOSE_PROJECT;
 
 use crate::{
     engine::Container,
@@ -17,8 +17,13 @@ use crate::{
 /// Returns the first error in a policy's rules, with the name of the label that contains it.
 pub type CheckRules = fn(&EndpointPolicy) -> Option<String>;
 
+/// Describes the first rule that doesn't mean what its author intended, for a container with these published ports.
+pub type CheckIntent = fn(&EndpointPolicy, &[Published]) -> Option<String>;
+
 /// The daemon's limit for a list of rules, in bytes.
-const MAX_RULES_LEN: usize = 4096;
+pub(crate) const MAX_RULES_LEN: usize = 4096;
+/// The daemon's limit for the name of a project or service in a policy, in bytes.
+const MAX_NAME_LEN: usize = 255;
 
 /// A container's policy, and the mistakes in its labels.
 #[derive(Debug, Default)]
@@ -39,6 +44,14 @@ impl LabelPolicy {
             pending: false,
         };
         let mut mistakes = Vec::from_iter(check(&policy));
+        // The daemon would refuse the whole policy, and a running container would then stay unrestricted.
+        let is_long = |name: &mut String| name.len() > MAX_NAME_LEN;
+        let services = policy.services.extract_if(.., is_long).count();
+        if policy.project.take_if(is_long).is_some() || services > 0 {
+            mistakes.push(format!(
+                "no policy rule matches its project or service name, which exceeds the limit of {MAX_NAME_LEN} bytes. Shorten the name"
+            ));
+        }
         for (label, list) in [(ALLOW_LABEL, &mut policy.allow), (EGRESS_LABEL, &mut policy.egress)]
         {
             let misspelt =
@@ -64,6 +77,15 @@ impl LabelPolicy {
         }
         Self { policy, mistakes }
     }
+}
+
+/// Whether a Docker network with this driver and these labels is a bridge of the Compose project `project`.
+pub(crate) fn is_project_bridge(
+    driver: &str,
+    labels: &BTreeMap<String, String>,
+    project: Option<&str>,
+) -> bool {
+    driver == "bridge" && labels.get(COMPOSE_PROJECT).is_some_and(|it| Some(&**it) == project)
 }
 
 /// Reports the policy labels of a network, which have no effect there.
@@ -115,6 +137,18 @@ mod tests {
         assert_eq!(intended_label("netnod.egres"), Some(EGRESS_LABEL));
         let keys = KNOWN_LABELS.into_iter().chain(["network.allow", "netnode.alias", ""]);
         assert!(keys.filter_map(intended_label).eq([ALLOW_LABEL, EGRESS_LABEL]));
+    }
+
+    #[test]
+    fn a_project_name_beyond_the_limit_is_reported_and_keeps_the_rules() {
+        for len in [MAX_NAME_LEN, MAX_NAME_LEN + 1] {
+            let labels =
+                [(COMPOSE_PROJECT.into(), "a".repeat(len)), (ALLOW_LABEL.into(), "web".into())];
+            let LabelPolicy { policy, mistakes } =
+                LabelPolicy::new(&labels.into(), &BTreeSet::new(), |_| None);
+            assert_eq!([policy.project.is_some(), mistakes.is_empty()], [len <= MAX_NAME_LEN; 2]);
+            assert!(policy.has_rules());
+        }
     }
 
     #[test]

@@ -8,13 +8,14 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST};
 use netlink_packet_route::address::AddressAttribute;
 use netnode_plan::{
     host::{
         firewall::{
             Flow,
             probes::{PacketKind, TestPacket, Transport},
+            status,
         },
         links::Netns,
     },
@@ -77,6 +78,8 @@ const ASSURED: u32 = 1 << 2;
 const SEEN_REPLY: u32 = 1 << 1;
 /// Timeout, in seconds, of a conntrack entry that is added for a firewall test packet.
 const TEST_TIMEOUT_S: u32 = 5;
+/// The kernel's default timeout of an established TCP connection, in seconds.
+const ESTABLISHED_TIMEOUT_S: u32 = 5 * 24 * 60 * 60;
 /// Maximum number of entries deleted per dump, which bounds memory use.
 const MAX_DELETES_PER_DUMP: usize = 100_000;
 
@@ -198,7 +201,25 @@ pub(super) fn add(socket: &mut Socket, reply: &TestPacket, from: SocketAddr) -> 
     socket.request_raw(change_request(NEW, NLM_F_CREATE, from, connection)).map(drop)
 }
 
-/// Removes an entry created by [`add`]. Errors are ignored, because the entry also expires.
+/// Adds the entry of a TCP connection that is already open. Fails if either direction has an entry.
+pub(super) fn add_established(
+    socket: &mut Socket,
+    client: SocketAddr,
+    server: SocketAddr,
+) -> io::Result<()> {
+    let state = Attributes::default().bytes(TCP_STATE, &[ESTABLISHED]);
+    let state =
+        state.bytes(TCP_FLAGS_ORIGINAL, &[PICKED_UP; 2]).bytes(TCP_FLAGS_REPLY, &[PICKED_UP; 2]);
+    let connection = Attributes::default()
+        .nest(TUPLE_ORIG, encode_tuple(Transport::Tcp, client, server))
+        .nest(TUPLE_REPLY, encode_tuple(Transport::Tcp, server, client))
+        .number(TIMEOUT, ESTABLISHED_TIMEOUT_S)
+        .number(STATUS, SEEN_REPLY | ASSURED | status::CONFIRMED)
+        .nest(PROTOINFO, Attributes::default().nest(PROTOINFO_TCP, state));
+    socket.request_raw(change_request(NEW, NLM_F_CREATE | NLM_F_EXCL, client, connection)).map(drop)
+}
+
+/// Removes the entry that has these ends in either direction. Errors are ignored, because an entry also expires.
 pub(super) fn remove(socket: &mut Socket, by: Transport, from: SocketAddr, to: SocketAddr) {
     let which = Attributes::default().nest(TUPLE_ORIG, encode_tuple(by, from, to));
     let _ = socket.request_raw(change_request(DELETE, 0, from, which));

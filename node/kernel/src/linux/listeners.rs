@@ -77,13 +77,18 @@ pub fn connected_peers(
     namespace: &Namespace,
     is_own: impl Fn(IpAddr) -> bool + Sync,
 ) -> BTreeSet<IpAddr> {
-    let peer = |line: String| {
+    let all = connections(namespace).unwrap_or_default().into_iter();
+    all.filter(|(own, _)| is_own(own.ip())).map(|(_, peer)| peer.ip()).collect()
+}
+
+/// Returns the local and the remote end of the TCP connections that can still send.
+pub(super) fn connections(namespace: &Namespace) -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
+    let ends = |line: String| {
         let columns: Vec<_> = line.split_ascii_whitespace().take(4).collect();
         let [_, local, remote, CONNECTED | CLOSE_WAIT] = columns[..] else { return None };
-        parse_socket_address(local).filter(|it| is_own(it.ip()))?;
-        Some(parse_socket_address(remote)?.ip())
+        parse_socket_address(local).zip(parse_socket_address(remote))
     };
-    inside(&namespace.file, || tcp_lines().filter_map(peer).collect()).unwrap_or_default()
+    inside(&namespace.file, || tcp_lines().filter_map(ends).collect())
 }
 
 /// The TCP listeners of the calling thread's namespace. Reading `/proc/net/tcp` takes milliseconds instead, because the

@@ -6,6 +6,7 @@
 //! [`Workload::allows`] defines the result. The planner translates the same [`Workload`] into nftables rules,
 //! and tests compare the kernel with that function.
 
+mod published;
 mod resolved;
 mod syntax;
 #[cfg(test)]
@@ -16,6 +17,7 @@ use alloc::{collections::BTreeSet, format, string::String, vec::Vec};
 use core::{net::IpAddr, str::FromStr};
 
 use netdb_gossip_core::identity::Name;
+pub use published::{CoveredPorts, DockerPorts};
 pub use resolved::{Admission, MAX_RESOLVED};
 pub use syntax::{Domain, NONE, Ports, Rule, RuleError, Source, Target, entries, normalise};
 pub use zone::{PRIVATE, RESERVED, Zone};
@@ -58,6 +60,8 @@ pub struct Workload {
     pub identity: Identity,
     /// The ingress rules, or `None` if ingress is unrestricted.
     pub ingress: Option<Rules<Source>>,
+    /// The ports whose ingress rules also apply if the port is published.
+    pub covered: CoveredPorts,
     /// The egress rules, or `None` if egress is unrestricted.
     pub egress: Option<Rules<Target>>,
     /// Whether all traffic is dropped, because the container's labels are still unknown.
@@ -92,15 +96,22 @@ impl Workload {
         network: NetworkId,
         catalog: &Catalog,
     ) -> Self {
-        let lists = |direction| {
-            let subjects = identity.names().chain([ANY_SUBJECT]);
-            let stored = subjects.flat_map(move |subject| catalog.rules_for(network, subject));
-            let stored = stored.filter(move |it| it.direction == direction).map(|it| &*it.rule);
-            stored.chain(labels.and_then(|labels| labels.rules(direction)))
+        let stored = |subject, direction| {
+            let all = catalog.rules_for(network, subject);
+            all.filter(move |it| it.direction == direction).map(|it| &*it.rule)
         };
+        let own = |direction| {
+            let names = identity.names().filter(|name| *name != ANY_SUBJECT);
+            let lists = names.flat_map(move |name| stored(name, direction));
+            lists.chain(labels.and_then(|labels| labels.rules(direction)))
+        };
+        let lists = |direction| own(direction).chain(stored(ANY_SUBJECT, direction));
         let is_isolated = catalog.get(network).is_some_and(|it| it.record.options.is_isolated());
+        let ingress = Rules::parse(lists(Direction::Ingress).chain(is_isolated.then_some(NONE)));
+        let has_own = own(Direction::Ingress).next().is_some();
         Self {
-            ingress: Rules::parse(lists(Direction::Ingress).chain(is_isolated.then_some(NONE))),
+            covered: ingress.as_ref().map_or_default(|it| CoveredPorts::new(it, has_own)),
+            ingress,
             egress: Rules::parse(lists(Direction::Egress)),
             is_pending: labels.is_some_and(|labels| labels.is_pending),
             identity,
@@ -126,7 +137,7 @@ impl Workload {
                 })
             }),
             Connection::Published(address) => self.ingress.as_ref().is_none_or(|rules| {
-                rules.is_public(port) || rules.peers(port).any(|source| source.contains(address))
+                !self.covered.contains(port) || rules.peers(port).any(|it| it.contains(address))
             }),
             Connection::Outbound { to, zone, name } => self.egress.as_ref().is_none_or(|rules| {
                 rules.peers(port).any(|target| match target {
@@ -141,6 +152,11 @@ impl Workload {
                 })
             }),
         }
+    }
+
+    /// Whether every client may connect to this port of the container, if the port is published.
+    pub fn is_public(&self, port: (Protocol, u16)) -> bool {
+        !self.is_pending && self.ingress.as_ref().is_none_or(|it| self.covered.is_public(it, port))
     }
 
     /// Whether the container's DNS query for an external name may be forwarded upstream. A query can leak data to any
@@ -182,6 +198,7 @@ impl Workload {
             }
         }
         self.is_pending |= other.is_pending;
+        self.covered.add(&other.covered);
         add(&mut self.ingress, other.ingress.as_ref());
         add(&mut self.egress, other.egress.as_ref());
     }
@@ -236,14 +253,6 @@ impl<P: Ord + FromStr<Err = &'static str>> Rules<P> {
     /// Returns the sources or targets of all rules that cover this port.
     pub(crate) fn peers(&self, port: Option<(Protocol, u16)>) -> impl Iterator<Item = &P> {
         self.valid.iter().filter(move |rule| rule.covers(port)).map(|rule| &rule.peer)
-    }
-}
-
-impl Rules<Source> {
-    /// Whether a published port is open to all clients. Returns false if a rule limits the port to address blocks, or
-    /// if any rule is invalid, because that rule may have been intended as such a limit.
-    pub(crate) fn is_public(&self, port: Option<(Protocol, u16)>) -> bool {
-        self.invalid.is_empty() && !self.peers(port).any(|it| matches!(it, Source::Block(_)))
     }
 }
 

@@ -4,7 +4,10 @@ use alloc::string::{String, ToString};
 use core::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
-use netnode_values::ports::{PortRange, bind_prefix, split_protocol};
+use netnode_values::{
+    ports::{PortRange, bind_prefix, split_protocol},
+    published::Published,
+};
 
 use crate::records::{Direction, Protocol};
 
@@ -108,6 +111,12 @@ impl<P> Rule<P> {
 }
 
 impl Ports {
+    /// The container's side of a published port or range.
+    pub fn target_of(published: &Published) -> Self {
+        let last = published.to.saturating_add(published.front.count.saturating_sub(1));
+        Self { protocol: published.front.protocol, first: published.to, last }
+    }
+
     /// Whether the range contains this protocol and port.
     pub fn contains(self, port: Option<(Protocol, u16)>) -> bool {
         port.is_some_and(|(of, port)| {

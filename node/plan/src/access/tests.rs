@@ -33,14 +33,14 @@ fn ingress_rules_match_services_projects_and_addresses() {
     // Each case gives the ingress rules, and whether they allow each of three clients: `shop_web`, `blog_web` and an
     // external client of a published port.
     for (rules, expected) in [
-        ("", [false, false, true]),
-        ("Web:80", [true, false, true]),
-        ("web:80/udp web:81-90", [false, false, true]),
-        ("blog_web", [false, true, true]),
-        ("project", [true, false, true]),
+        ("", [false, false, false]),
+        ("Web:80", [true, false, false]),
+        ("web:80/udp web:81-90", [false, false, false]),
+        ("blog_web", [false, true, false]),
+        ("project", [true, false, false]),
         ("10.0.0.0/24:80", [true, true, true]),
         ("web, 192.0.2.0/24:80", [true, false, false]),
-        ("192.0.2.0/24:22", [false, false, true]),
+        ("192.0.2.0/24:22", [false, false, false]),
         ("192.0.2.0/24, any:80", [true, true, true]),
         ("web, 192.0.2.l:80", [true, false, false]),
         ("lan:80", [false, false, false]),

@@ -1,12 +1,14 @@
-//! Tests of the detection of paths that bypass policy rules. `tests/tests/engines/policy_exposure.rs` compares `reach`
-//! with real connections.
+//! Tests of the detection of gaps in policy rules.
 
 use alloc::vec;
 
 use netdb_gossip_core::identity::Name;
 
 use super::*;
-use crate::records::{Driver, NetworkOptions, NetworkRecord, StoredRule};
+use crate::{
+    access::Group,
+    records::{Driver, NetworkOptions, NetworkRecord, StoredRule},
+};
 
 const SHOP: NetworkId = NetworkId([1; 16]);
 const BACK: NetworkId = NetworkId([2; 16]);
@@ -49,33 +51,41 @@ fn kinds(containers: &[Container]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_published_port_is_reported_as_a_policy_bypass_only_if_it_defeats_an_ingress_rule() {
-    for (allow, ports, expected) in [
-        ("web:5432", "5432:5432", Some("published-port")),
-        ("web", "15432:5432/udp", Some("published-port")),
-        ("none", "80:80", Some("published-port")),
-        ("web:5005", "5000-5010:5000-5010", Some("published-port")),
-        ("nas.lan:80", "80:80", Some("published-port")),
-        ("192.168.1.0/24:8080", "8080:80", Some("host-port")),
-        ("192.168.1.0/24:9001", "9001:9000", Some("host-port")),
-        ("192.168.1.0/24:9000", "9001:9000", None),
-        ("192.168.1.0/24:81", "81:80 8081:81", None),
-        ("web:5432, any:5432", "5432:5432", None),
-        ("web:5432", "127.0.0.1:5432:5432 [::1]:5432:5432", None),
-        ("web:5432", "5432:5432/udp", None),
-        ("prometheus:2019", "80:80 443:443", None),
-        ("web:5432, 1o.0.0.0/8", "5432:5432", None),
+fn a_rule_that_names_only_the_hosts_side_of_a_published_port_is_a_mistake() {
+    for (allow, ports, is_mistake) in [
+        ("192.168.1.0/24:8080", "8080:80", true),
+        ("any:9005", "9000-9010:5000-5010", true),
+        ("192.168.1.0/24:9000", "9001:9000", false),
+        ("192.168.1.0/24:81", "81:80 8081:81", false),
+        ("prometheus:8080, any:80", "8080:80", false),
+        ("web:5432", "5432:5432", false),
+        ("web:8080", "8080:80/udp 127.0.0.1:8080:80", false),
     ] {
-        assert_eq!(kinds(&[db(Some(allow), ports)]), expected.as_slice(), "{allow}: {ports}");
+        let container = db(Some(allow), ports);
+        let mistake = label_mistake(&container.overlays[0].labels, &container.published);
+        assert_eq!(mistake.is_some(), is_mistake, "{allow}: {ports}");
+        assert_eq!(kinds(&[container]), is_mistake.then_some("host-port").as_slice());
     }
     let text = &gaps(&[db(Some("192.168.1.0/24:8080"), "8080:80")])[0].text;
     assert!(text.ends_with("write `192.168.1.0/24:80`"), "{text}");
 }
 
 #[test]
-fn a_public_proxy_on_an_isolated_network_is_not_reported_as_a_policy_bypass() {
-    let overlays = vec![overlay((SHOP, &catalog(&[("any", "none")])), None, None)];
-    assert_eq!(kinds(&[Container { overlays, ..db(None, "80:80") }]), [""; 0]);
+fn a_published_port_is_closed_by_own_rules_and_by_network_wide_rules_that_name_it() {
+    for (allow, for_all, expected) in [
+        (Some("web"), "none", &[80, 9100][..]),
+        (Some("any:80"), "none", &[9100]),
+        (Some("192.0.2.0/24"), "none", &[]),
+        (None, "none", &[]),
+        (None, "monitor:9100", &[9100]),
+        (None, "monitor", &[80, 9100]),
+    ] {
+        let overlays = vec![overlay((SHOP, &catalog(&[("any", for_all)])), allow, None)];
+        let container = Container { overlays, ..db(None, "80:80 9100:9100 127.0.0.1:81:81") };
+        let closed: Vec<_> = container.closed_ports().iter().map(|it| it.to).collect();
+        assert_eq!(closed, expected, "{allow:?} {for_all}");
+        assert_eq!(kinds(&[container]), [""; 0]);
+    }
 }
 
 #[test]
@@ -106,7 +116,7 @@ fn a_docker_network_that_bypasses_policies_is_reported_separately_for_ingress_an
     ] {
         let container = Container {
             overlays: vec![overlay((SHOP, &catalog(&[])), allow, egress)],
-            other_networks: vec![OtherNetwork { name: "bridge".into(), exit }],
+            other_networks: vec![OtherNetwork { name: "bridge".into(), exit, is_projects: false }],
             ..Container::default()
         };
         let found: Vec<_> = gaps(&[container]).iter().map(|it| it.direction).collect();
@@ -115,15 +125,14 @@ fn a_docker_network_that_bypasses_policies_is_reported_separately_for_ingress_an
 }
 
 #[test]
-fn a_port_published_via_a_docker_bridge_is_reported_as_bypassing_a_source_address_rule() {
-    let mut container = db(Some("192.168.1.0/24:80"), "8080:80");
-    container.docker_ports.push("8081:80".parse().unwrap());
-    assert_eq!(kinds(&[container.clone()]), [""; 0]);
-    container
-        .other_networks
-        .push(OtherNetwork { name: "bridge".into(), exit: Some(Exit::Anywhere) });
-    let found = gaps(&[container]);
-    assert!(matches!(&found[..], [_, it] if it.text.contains("as 8081:80/tcp")), "{found:?}");
+fn the_rule_project_admits_only_a_bridge_of_the_containers_own_project() {
+    for (allow, is_projects, is_gap) in
+        [("project", true, false), ("project", false, true), ("project:80, any:80", true, true)]
+    {
+        let other_networks = vec![OtherNetwork { name: "default".into(), exit: None, is_projects }];
+        let found = kinds(&[Container { other_networks, ..db(Some(allow), "") }]);
+        assert_eq!(found, is_gap.then_some("other-network").as_slice(), "{allow}");
+    }
 }
 
 #[test]

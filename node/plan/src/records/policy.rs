@@ -96,19 +96,6 @@ impl PolicyLabels {
             .filter_map(|it| Some((it, self.rules(it)?)))
     }
 
-    /// Shortens the record to fit its size limits. A list of rules that is too long is replaced by a single invalid
-    /// rule, so that it allows no traffic.
-    pub fn truncate(&mut self) {
-        let services = core::mem::take(&mut self.services).into_iter();
-        self.services.extend(services.filter(|it| it.len() <= MAX_NAME_LEN).take(MAX_SERVICES));
-        self.project.take_if(|it| it.len() > MAX_NAME_LEN);
-        for list in self.allow.iter_mut().chain(&mut self.egress) {
-            if list.len() > MAX_RULES_LEN {
-                *list = alloc::format!("(longer-than-{MAX_RULES_LEN}-bytes)");
-            }
-        }
-    }
-
     /// The list of rules for one direction.
     pub fn rules(&self, direction: Direction) -> Option<&str> {
         match direction {

@@ -9,11 +9,13 @@ use netnode_api::{
     naming::{HostNames, Match, select_on_hosts},
 };
 use netnode_plan::{
-    access::{Group, NONE, Source},
+    access::{ANY_SUBJECT, Group, Identity, NONE, Source},
     records::{Direction, StoredRule},
 };
 
-use crate::{cluster::members::short_list, endpoints::policy_labels::Member};
+use crate::{
+    cluster::members::short_list, endpoints::policy_labels::Member, policies::listing::is_full_name,
+};
 
 /// The length of the IDs that `netdbctl ps` prints.
 const SHORT_ID_LEN: usize = 12;
@@ -76,6 +78,35 @@ impl Resolver {
         }
         let names = found.iter().map(|it| it.service_named(text).unwrap_or(&it.name));
         Ok(names.map(str::to_ascii_lowercase).collect())
+    }
+
+    /// Refuses a subject that matches nothing but is the short name of a service, because its rules would leave that
+    /// service open.
+    pub(super) fn check_full_name(
+        &self,
+        subject: &str,
+        services: &BTreeSet<String>,
+    ) -> Result<(), Problem> {
+        let members: Vec<_> =
+            self.0.iter().filter_map(|it| Some(Member::new(&it.endpoint)?.identity())).collect();
+        let mut names = members
+            .iter()
+            .flat_map(Identity::names)
+            .chain(services.iter().map(String::as_str))
+            .collect::<BTreeSet<_>>();
+        if subject == ANY_SUBJECT || names.contains(subject) {
+            return Ok(());
+        }
+        names.retain(|it| is_full_name(it, subject));
+        if names.is_empty() {
+            return Ok(());
+        }
+        let meant = short_list(names.into_iter().map(str::to_owned));
+        let message = format!(
+            "no container or service on the network is named {subject}, and its rules would not apply to {meant}"
+        );
+        Err(Problem::new(Code::NotFound, message)
+            .with_hint(format!("use the full name, or start the container {subject} first")))
     }
 
     fn members_named(&self, name: &str) -> impl Iterator<Item = Member> {

@@ -1,18 +1,12 @@
 //! Detects published ports on which the target container is not listening.
 
-use std::{
-    collections::BTreeMap,
-    net::{Ipv4Addr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Sandboxes, host_nets, next_hop};
 use netnode_plan::{
-    access::{Connection, Workload},
-    host::{links::HOST, planner::Local, publish::Published, redirects::PortRedirect},
+    host::{links::HOST, planner::Local, publish::Published},
     records::Protocol,
 };
 use netnode_runtime::tasks::spawn_blocking;
@@ -75,13 +69,8 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Vec<Finding> {
             _ => all.push((ports, local)),
         }
     }
-    let (redirector, catalog) =
-        (Arc::clone(&context.endpoints.redirector), context.networks.catalog());
     let look = move || {
-        let all = all.iter().flat_map(|(ports, local)| {
-            let redirect = redirector.ports(&local.netns);
-            suspects(&sandboxes, local, &local.workload(&catalog), ports, redirect.as_ref())
-        });
+        let all = all.iter().flat_map(|(ports, local)| suspects(&sandboxes, local, ports));
         all.take(MAX_FINDINGS).collect::<Vec<_>>()
     };
     let suspects = spawn_blocking(look).await.unwrap_or_default();
@@ -98,13 +87,7 @@ async fn confirm((by_tcp, finding): Suspect) -> Option<Finding> {
 }
 
 /// Finds a container's published ports that have no listener. Blocks the thread.
-fn suspects(
-    sandboxes: &Sandboxes,
-    local: &Local,
-    workload: &Workload,
-    ports: &Targets,
-    redirect: Option<&PortRedirect>,
-) -> Vec<Suspect> {
+fn suspects(sandboxes: &Sandboxes, local: &Local, ports: &Targets) -> Vec<Suspect> {
     let (Ok(container), name) = (sandboxes.find(&local.netns), &local.name) else {
         return Vec::new();
     };
@@ -117,11 +100,6 @@ fn suspects(
         let address = of_docker.filter(|_| is_dockers);
         let to = (address.or(ports::targets(local).min())?, target).into();
         let why = ports::check_listener(&listeners, to, protocol).err()?;
-        let redirect = redirect.filter(|it| is_dockers && it.reaches(&listeners, protocol, target));
-        // A redirect to the overlay address is confirmed like any other port, because a VPN's firewall may block it.
-        // Rely on the redirect only if ingress rules may deny the host's test connection.
-        let anyone = Connection::Published(Ipv4Addr::UNSPECIFIED.into());
-        (redirect.is_none() || workload.allows(anyone, Some((protocol, target)))).then_some(())?;
         let is_fault = why.cause == Reason::ListenAddress;
         // A container without any server may be starting, or idle on purpose, as a development container is.
         let has_server = is_fault || listeners.iter().any(|it| !it.ip().is_loopback());

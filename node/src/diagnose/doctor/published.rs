@@ -12,14 +12,13 @@ use futures_util::future::join_all;
 use netnode_api::doctor::{Cause, Finding};
 use netnode_kernel::{Freshness, Namespace, next_hop, outside_peers, test_firewalls};
 use netnode_plan::{
-    access::Source,
+    access::Workload,
     host::{
         firewall::{
             Bind, Hook,
             probes::{Outcome, Peer, TestPacket, Tool},
         },
         lb::Idle,
-        planner::Local,
         publish::Published,
     },
     records::Protocol,
@@ -85,21 +84,21 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
     let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
     let open = context.endpoints.planning.snapshot().mesh.open.clone();
     let own: BTreeMap<bool, IpAddr> = peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect();
-    let limits_clients = |local: &Local| {
-        local.workload(&catalog).ingress.is_some_and(|it| {
-            !it.invalid.is_empty() || it.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))
-        })
-    };
-    let limited: Vec<_> =
-        all.iter().filter(|it| limits_clients(&it.local)).map(|it| &it.local.netns).collect();
+    let mut workloads = BTreeMap::<&str, Workload>::new();
+    for local in all.iter().map(|it| &it.local) {
+        workloads.entry(&local.netns).or_default().add_rules_of(&local.workload(&catalog));
+    }
     let mut ports = BTreeMap::new();
-    for local in context.ready_endpoints().iter().filter(|it| !limited.contains(&&it.netns)) {
+    for local in &context.ready_endpoints() {
+        let is_public = |(it, _): &(Published, bool)| {
+            workloads.get(&*local.netns).is_none_or(|own| own.is_public((it.front.protocol, it.to)))
+        };
         let is_ready = local.backend.as_ref().is_some_and(|it| Idle::of(it, false).is_none());
         let ours = ports::of_endpoint(context, local, |it| is_ready && open.contains(it));
         let ours = ours.into_iter().map(|it| (it, false));
         let dockers = context.docker_ports(local.key.as_deref());
         let dockers = dockers.into_iter().map(|it| (it.0, true));
-        for (Published { front, to }, is_dockers) in dockers.chain(ours) {
+        for (Published { front, to }, is_dockers) in dockers.chain(ours).filter(is_public) {
             let Ok(namespace) = context.endpoints.sandboxes().find(&local.netns) else { break };
             let addresses: Vec<_> = if is_dockers {
                 // Test only IPv4. Docker's gateway has no IPv6, so `docker-proxy` answers the host's own IPv6

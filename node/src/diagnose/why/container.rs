@@ -400,7 +400,11 @@ impl<'a> Checks<'a> {
             return self.steps.push(self.no_route_step(address));
         }
         let mut step = self.connection_step(probe);
-        if probed.is_answered() {
+        if !probed.is_answered()
+            && let Some(denied) = Box::pin(policy::through_host(self, address)).await
+        {
+            self.steps.push(denied);
+        } else if probed.is_answered() {
             self.steps.extend(external::check_mtu(self.source, address).await);
         } else {
             let (cause, advice) = external::explain(self, probe).await;

@@ -1,10 +1,8 @@
 //! Checks a connection against network policies, names the rules that deny it, and suggests a label.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr},
-};
+use std::{collections::BTreeSet, net::IpAddr};
 
+use futures_util::future::join_all;
 use netnode_api::{endpoints::Endpoint, why::Step};
 use netnode_plan::{
     access::{
@@ -18,6 +16,7 @@ use super::{
     cluster::{Cluster, Container},
     container::Checks,
     destination::Destination,
+    missing, publications,
 };
 use crate::{
     diagnose::{Reason, connection::address_for},
@@ -25,6 +24,8 @@ use crate::{
 };
 
 const CHECK: &str = "policy";
+/// The maximum number of restricted containers whose ports are requested from another host's Docker.
+const MAX_LOOKUPS: usize = 16;
 
 /// A container, with the endpoints whose rules apply to its ingress or its egress traffic.
 struct Subject<'a> {
@@ -88,21 +89,54 @@ pub(super) fn published(
     // The rules of all of a container's endpoints apply to its published ports.
     let subject = Subject::server(cluster, server, |it| it.netns == server.endpoint.netns)?;
     let allows = |client| subject.workload.allows(Connection::Published(client), Some(port));
-    // Test with 0.0.0.0, which represents an arbitrary client that no rule mentions. If that client is allowed, the
-    // port is open to everyone.
-    if allows(Ipv4Addr::UNSPECIFIED.into()) {
+    if subject.workload.is_public(port) {
         return None;
     }
     let mut rules = subject.workload.ingress.iter().flat_map(|it| &it.valid);
     let has_clients =
         rules.any(|it| matches!(it.peer, access::Source::Block(block) if allows(block.addr())));
     let what = format!("external clients on port {}/{}", port.1, port.0);
-    let rule = rule_for("CLIENT-ADDRESS".to_owned(), Some(port));
     if !has_clients {
-        return Some(subject.step(false, &what, &rule));
+        return Some(subject.step(false, &what, &rule_for("any".to_owned(), Some(port))));
     }
+    let rule = rule_for("CLIENT-ADDRESS".to_owned(), Some(port));
     let detail = format!("{} accepts only some {what}: {}", subject.name, subject.origins());
     Some(Step::warn(CHECK, detail).with_advice(subject.advice("another client", &rule)))
+}
+
+/// Explains why a container's connection to a host's address has failed, if ingress rules restrict the published port.
+pub(super) async fn through_host(checks: &Checks<'_>, address: IpAddr) -> Option<Step> {
+    let (Checks { cluster, source, to, .. }, (_, number)) = (checks, server_port(checks.to)?);
+    let is_here = cluster.context.endpoints.planning.snapshot().zone_of(address) == Zone::Host;
+    let node = if is_here { cluster.own } else { cluster.find_host(&address.to_string())? };
+    let mut all = publications::from_netnode(cluster, None);
+    all.retain(|it| it.matches_port(to) && it.node.is_none_or(|it| it == node));
+    let is_restricted =
+        |it: &&Container| Subject::server(cluster, it, |own| own.id == it.endpoint.id).is_some();
+    if all.is_empty() && is_here {
+        let running = cluster.context.running_containers().await;
+        all.extend(running.iter().flat_map(|it| publications::from_docker(cluster, node, it)));
+    } else if all.is_empty() {
+        let servers = cluster.containers.iter().filter(|it| it.node == node).filter(is_restricted);
+        let names =
+            servers.take(MAX_LOOKUPS).map(|it| missing::find_in_docker(cluster, &it.endpoint.name));
+        let found = join_all(names.collect::<Vec<_>>()).await.into_iter().flatten();
+        all.extend(
+            found
+                .filter(|it| it.0 == node)
+                .flat_map(|it| publications::from_docker(cluster, node, &it.1)),
+        );
+    }
+    let found = all.iter().find(|it| it.matches_port(to))?;
+    let server = found.container.or_else(|| cluster.backends(found.mesh?.0).first().copied())?;
+    let (port, name) = (found.port.single(number)?.to, &server.endpoint.name);
+    let step = published(cluster, server, (to.protocol, port))
+        .filter(|_| !(is_here && source.namespace.is_hosts()))?;
+    let advice = format!(
+        "The names in a rule don't match the clients of a published port. Connect to {name}:{port} over a shared network instead. {}",
+        step.advice.as_deref().unwrap_or_default()
+    );
+    Some(step.with_advice(advice))
 }
 
 /// Builds the failed diagnostic step for a container whose policy labels netnode has not received yet.

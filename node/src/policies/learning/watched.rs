@@ -10,12 +10,9 @@ use ipnet::IpNet;
 use netnode_api::naming::host_id_prefix;
 use netnode_kernel::{ConnectionTracker, Namespace, host_nets, listeners_in};
 use netnode_plan::{
-    access::{Connection, Rule, Source, Workload},
-    exposure::{Container, Exit, target_of},
-    host::{
-        firewall::{Bind, DOCKER_GATEWAY_BRIDGE},
-        planner::Local,
-    },
+    access::{Connection, Ports, Rule, Source, Workload},
+    exposure::{Container, Exit, is_loopback},
+    host::{firewall::DOCKER_GATEWAY_BRIDGE, planner::Local},
     learned::{Fact, Peer, Sandbox, Subject},
     records::{EndpointId, NetworkId, Protocol},
 };
@@ -217,27 +214,30 @@ impl Watched {
 
 /// Returns the observations that can be derived from a container's networks and published ports alone.
 fn describe(container: &Container) -> BTreeSet<Fact> {
-    let (mut facts, Workload { ingress: rules, is_pending, .. }) =
+    let (mut facts, Workload { ingress: rules, covered, is_pending, .. }) =
         (BTreeSet::from([Fact::Running]), container.workload());
     for network in &container.other_networks {
         let name = &network.name;
-        facts.insert(Fact::Note(format!(
-            "it is also on network {name}, where netnode.allow doesn't apply"
-        )));
+        facts.insert(Fact::Note(if network.is_projects {
+            format!("it is also on its project's bridge {name}, whose containers can always connect, so the label has `project`")
+        } else {
+            format!("it is also on network {name}, where netnode.allow doesn't apply. Remove it from that network first")
+        }));
+        facts.extend(network.is_projects.then(|| Fact::Allow(Source::Project.to_string())));
         facts.extend((network.exit == Some(Exit::Anywhere)).then(|| Fact::LeadsOut(name.clone())));
     }
-    for published in container.all_published() {
-        if is_pending || matches!(published.front.bind, Bind::Address(at) if at.is_loopback()) {
-            continue;
-        }
-        // Keep the existing rules that limit the port to address blocks, so that the suggested rules don't open it to
-        // all clients.
-        let ports = target_of(published);
-        let limits = rules.iter().flat_map(|it| &it.valid).filter(|it| {
-            matches!(it.peer, Source::Block(_)) && it.ports.is_none_or(|it| it.overlaps(ports))
-        });
-        let mut limits: Vec<_> = limits.map(ToString::to_string).collect();
-        if limits.is_empty() {
+    for published in container.published.iter().filter(|it| !is_pending && !is_loopback(it)) {
+        // Keep the rules that already restrict the port, so that the suggested rules don't open it to more clients.
+        let ports = Ports::target_of(published);
+        let applies = |to: Option<Ports>| to.is_none_or(|it| it.overlaps(ports));
+        let limits = rules.iter().flat_map(|it| &it.valid);
+        let limits = limits
+            .filter(|it| matches!(it.peer, Source::Any | Source::Block(_)) && applies(it.ports));
+        // A rule without ports would also keep all other ports open.
+        let narrow =
+            |it: &Rule<Source>| Rule { peer: it.peer.clone(), ports: it.ports.or(Some(ports)) };
+        let mut limits: Vec<_> = limits.map(|it| narrow(it).to_string()).collect();
+        if !covered.iter().any(applies) {
             limits.push(Rule { peer: Source::Any, ports: Some(ports) }.to_string());
         }
         facts.extend(limits.into_iter().map(Fact::Published));

@@ -24,9 +24,11 @@ use super::{
     numbers::{BRIDGE, NEWSET, expr},
 };
 use crate::linux::{
+    Namespace,
     attributes::Attributes,
     identity::NamespaceId,
     namespace::{Namespaces, inside},
+    open_connections,
     sandboxes::Sandboxes,
     socket::Socket,
 };
@@ -99,6 +101,19 @@ impl FlowCounters {
         let namespace = self.0.open(netns)?;
         let id = NamespaceId::of(&namespace.metadata()?);
         before.filter(|it| it.at == id).map_or_else(|| DenialLog::open(&namespace), Ok)
+    }
+
+    /// Makes a network's ingress rules apply to the TCP connections that a container already has at `addresses`.
+    ///
+    /// # Errors
+    /// A namespace no longer exists, or connection tracking can't be read or changed.
+    pub fn track_open_connections(
+        &self,
+        network: NetworkId,
+        container: &Namespace,
+        addresses: &[IpAddr],
+    ) -> io::Result<()> {
+        open_connections::track(&self.0.open(&Netns::Network(network))?, container, addresses)
     }
 
     /// Installs the counting table on a network's bridge.

@@ -12,7 +12,7 @@ use super::{
     OverlayAccess, OverlayPort, PortHold, PortMode, Protocol, SeenFirewall, edits,
 };
 use crate::{
-    access::{Group, Ports, Rule, Rules},
+    access::{CoveredPorts, DockerPorts, Group, Ports, Rule, Rules},
     host::links::{LOOPBACK, Mark, SeenLink},
     records::{EndpointId, LinkName, Mac},
 };
@@ -98,6 +98,7 @@ impl Capability {
 
 fn host_access(link: &LinkName, egress: &str) -> HostAccess {
     let addresses = vec![ADDRESS_V4.into(), ADDRESS_V6.into()];
+    let ingress = Rules::parse(["192.0.2.0/24:80"]);
     let container = GuardedContainer {
         ports: vec![HostPort {
             name: link.clone(),
@@ -105,7 +106,12 @@ fn host_access(link: &LinkName, egress: &str) -> HostAccess {
             mac: MAC,
             addresses,
         }],
-        ingress: Rules::parse(["192.0.2.0/24:80"]).map(|rules| (ENDPOINT, rules)),
+        covered: ingress.as_ref().map_or_default(|it| CoveredPorts::new(it, true)),
+        docker_ports: DockerPorts {
+            published: "8080:80".parse().into_iter().collect(),
+            is_complete: false,
+        },
+        ingress: ingress.map(|rules| (ENDPOINT, rules)),
         egress: Rules::parse([egress]).map(|rules| (ENDPOINT, rules)),
         is_pending: false,
     };

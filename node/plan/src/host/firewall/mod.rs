@@ -76,7 +76,7 @@ pub use access_host::{
     HostBridge, HostPort, PortHold, domain_set,
 };
 pub use access_overlay::{
-    BridgeTracking, Clients, GroupList, OverlayAccess, OverlayPort, PortMode,
+    BridgeTracking, Clients, FIRST_EPHEMERAL_PORT, GroupList, OverlayAccess, OverlayPort, PortMode,
 };
 pub use access_rules::DeniedPath;
 pub use away::refused;

@@ -3,7 +3,7 @@
 
 use alloc::{
     collections::{BTreeMap, BTreeSet},
-    string::String,
+    string::{String, ToString},
     sync::Arc,
     vec::Vec,
 };
@@ -129,15 +129,7 @@ impl Planner {
         for (id, local) in self.locals.iter().filter(|(_, it)| is_outdated(&it.netns)) {
             let container = outdated.entry(&local.netns).or_default();
             container.ports.extend(self.host_port(*id, local));
-            // An endpoint's policy labels are still enforced after its network has been removed.
-            let applies =
-                self.catalog.get(local.network).is_none_or(|it| it.record.supports_policies());
-            if applies && (local.netns != HOST || local.is_waiting()) {
-                let workload = local.workload(&self.catalog);
-                container.is_pending |= workload.is_pending;
-                add_rules(&mut container.ingress, *id, workload.ingress);
-                add_rules(&mut container.egress, *id, workload.egress);
-            }
+            self.add_endpoint(container, *id, local);
         }
         outdated.retain(|_, it| it.is_pending || it.ingress.is_some() || it.egress.is_some());
         for (path, mut container) in outdated {
@@ -150,6 +142,33 @@ impl Planner {
             all.insert(path.clone(), container);
         }
         all
+    }
+
+    fn add_endpoint(&self, container: &mut GuardedContainer, id: EndpointId, local: &Local) {
+        container.docker_ports.add(&local.docker_ports);
+        // An endpoint's policy labels are still enforced after its network has been removed.
+        let applies =
+            self.catalog.get(local.network).is_none_or(|it| it.record.supports_policies());
+        if applies && (local.netns != HOST || local.is_waiting()) {
+            let workload = local.workload(&self.catalog);
+            container.is_pending |= workload.is_pending;
+            container.covered.add(&workload.covered);
+            add_rules(&mut container.ingress, id, workload.ingress);
+            add_rules(&mut container.egress, id, workload.egress);
+        }
+    }
+
+    /// The endpoints that are not yet in their containers. Docker's proxy accepts clients before then, and would relay
+    /// their data later, so the host ports need their rules already.
+    fn starting_containers(&self) -> impl Iterator<Item = (String, GuardedContainer)> {
+        let waiting = self.locals.iter().filter(|(_, it)| it.is_waiting());
+        waiting.filter(|(_, it)| !it.docker_ports.published.is_empty()).filter_map(|(id, local)| {
+            let mut container = GuardedContainer::default();
+            self.add_endpoint(&mut container, *id, local);
+            container.egress = None;
+            (container.is_pending || container.ingress.is_some())
+                .then(|| (id.to_string(), container))
+        })
     }
 
     /// An endpoint's port on one of netnode's bridges in the host's namespace.
@@ -169,6 +188,7 @@ impl Planner {
         let (mut containers, docker) =
             (self.host_access.containers.clone(), &self.host_access.docker);
         containers.remove(&String::from(HOST));
+        containers.extend(self.starting_containers());
         let own = self.locals.iter().filter_map(|(id, local)| self.host_port(*id, local));
         let mut other_ports = docker.other_ports.clone();
         other_ports.extend(own.map(|port| port.name).chain(docker.known_ports()));

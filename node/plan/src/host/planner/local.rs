@@ -8,7 +8,7 @@ use netdb_gossip_core::identity::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    access::{self, Workload},
+    access::{self, DockerPorts, Workload},
     cow_map::CowMap,
     devices,
     host::{
@@ -88,6 +88,9 @@ pub struct Local {
     /// The endpoint's identity in network policies, and its own rules.
     #[serde(default, skip_serializing_if = "PolicyLabels::is_empty")]
     pub policy: PolicyLabels,
+    /// The host ports that Docker publishes for the container. Ingress rules apply to their clients.
+    #[serde(default, skip_serializing_if = "DockerPorts::is_unknown")]
+    pub docker_ports: DockerPorts,
     /// The MTU of the container's default routes, if the network had the `mtu` option when the endpoint was attached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_mtu: Option<u32>,
@@ -241,6 +244,7 @@ impl Local {
             fixed: Vec::new(),
             bandwidth: Bandwidth::default(),
             policy: PolicyLabels::default(),
+            docker_ports: DockerPorts::default(),
             exit_mtu: None,
             has_redirects: false,
             dns_servers: Vec::new(),

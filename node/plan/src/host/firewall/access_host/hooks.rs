@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | `egress-v4` | the client's address | `egress-ID` |
 //! | `inbound-v4` | the server's address after DNAT, for forwarded packets | `inbound-ID` |
-//! | `proxied-v4` | the server's address on Docker's bridge, for the host's own connections | `clients-ID` |
+//! | `proxied-v4` | the server's address on Docker's bridge, while Docker's ports are unknown | `proxied-ID` |
 
 use alloc::{format, vec, vec::Vec};
 use core::net::IpAddr;
@@ -13,7 +13,7 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 
 use super::{
-    DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge,
+    DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge, HostPort,
     ports::{ADDRESSES_SET, render_addresses},
     rules::{self, EGRESS_CHAIN_PREFIX, HOST_SET, match_untranslated},
 };
@@ -38,7 +38,7 @@ const INBOUND_MAP: &str = "inbound";
 const PROXIED_MAP: &str = "proxied";
 const UNTRACKED_CHAIN: &str = "access-untracked";
 /// This priority runs before other firewalls, so that a denied connection is rejected even if they would drop it.
-const PRIORITY: i32 = -10;
+pub(super) const PRIORITY: i32 = -10;
 
 pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
     render_addresses(access, table);
@@ -56,15 +56,15 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
             add_jumps(table, EGRESS_MAP, container.addresses(), &chain);
         }
         if let Some((id, allowed)) = &container.ingress {
-            rules::render_inbound(*id, container.addresses(), allowed, access, table);
+            rules::render_inbound(*id, container, allowed, access, table);
             add_jumps(table, INBOUND_MAP, container.addresses(), &format!("inbound-{id}"));
-            for port in container.ports.iter().filter(|port| port.bridge == HostBridge::Docker) {
-                add_jumps(
-                    table,
-                    PROXIED_MAP,
-                    port.addresses.iter().copied(),
-                    &format!("clients-{id}"),
-                );
+            let is_open = |port: &&HostPort| {
+                port.bridge == HostBridge::Docker && !container.docker_ports.is_complete
+            };
+            for port in container.ports.iter().filter(is_open) {
+                let chain = format!("proxied-{id}");
+                table.add_regular_chain(&chain, rules::refuse_proxy(allowed, &container.covered));
+                add_jumps(table, PROXIED_MAP, port.addresses.iter().copied(), &chain);
             }
         }
     }
@@ -91,12 +91,11 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
     input.push(check_untracked());
     input.extend(egress.clone());
 
-    // Also apply ingress rules to the host's own connections to containers on Docker's bridge. Such a connection may
-    // come from Docker's userland proxy on behalf of a remote client, so it can't be trusted as local.
+    // The host's own connection to a container on Docker's bridge may come from Docker's proxy. It can be trusted only
+    // once `docker_ports` knows the host ports on which to check the proxy's clients.
     let mut output = egress;
-    output.extend(
-        dispatch(PROXIED_MAP, Ct::ReplySource).map(|jump| [match_untranslated(), jump].concat()),
-    );
+    let is_direct = || [ct_has(Ct::State, state::NEW), match_untranslated()].concat();
+    output.extend(dispatch(PROXIED_MAP, Ct::ReplySource).map(|jump| [is_direct(), jump].concat()));
 
     // The first packet of a connection that bypasses that proxy leaves through the output hook too.
     output.extend(dispatch(INBOUND_MAP, Ct::ReplySource).map(|jump| [match_copy(), jump].concat()));

@@ -6,16 +6,18 @@
 //! | `hold` | blocks new ports of Docker's gateway bridge until their containers are known |
 //! | `hooks` | selects the chains for a packet's connection |
 //! | `rules` | translates one container's rules into those chains |
+//! | `docker_ports` | decides the clients of Docker's ports before Docker's proxy or NAT hides them |
 //!
 //! Every packet of a guarded container is decided, so removing a permission ends its connections.
 
+mod docker_ports;
 mod hold;
 mod hooks;
 mod ports;
 mod rules;
 
 use alloc::{collections::BTreeSet, string::String, vec::Vec};
-use core::net::IpAddr;
+use core::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 
@@ -24,15 +26,16 @@ pub use rules::{DOMAIN_SET_PREFIX, EGRESS_CHAIN_PREFIX, domain_set};
 
 use super::{HostFirewall, Layer, SeenFirewall, Tables};
 use crate::{
-    access::{Rules, Source, Target},
+    access::{CoveredPorts, DockerPorts, Rules, Source, Target},
     cow_map::CowMap,
-    records::{EndpointId, LinkName, Mac},
+    records::{EndpointId, LinkName, Mac, Protocol},
 };
 
 /// The policies that a host enforces on the traffic that it routes for containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostAccess {
-    /// The containers that have policy rules, or whose rules are still unknown, keyed by sandbox path.
+    /// The containers that have policy rules, or whose rules are still unknown, keyed by sandbox path. A starting
+    /// container is keyed by its endpoint's ID.
     pub containers: CowMap<String, GuardedContainer>,
     /// The bridge ports of containers without policy rules. Rules prevent these ports from spoofing the addresses of
     /// the restricted `containers`.
@@ -56,6 +59,10 @@ pub struct GuardedContainer {
     /// The ID of the endpoint to which denied inbound connections are attributed, and the combined ingress rules of all
     /// the container's endpoints.
     pub ingress: Option<(EndpointId, Rules<Source>)>,
+    /// The published ports to which `ingress` applies.
+    pub covered: CoveredPorts,
+    /// The host ports that Docker publishes for the container.
+    pub docker_ports: DockerPorts,
     /// The ID of the endpoint to which denied outbound connections are attributed, and the combined egress rules of all
     /// the container's endpoints.
     pub egress: Option<(EndpointId, Rules<Target>)>,
@@ -102,6 +109,7 @@ impl HostAccess {
     pub(super) fn render(&self, firewall: &HostFirewall, tables: &mut Tables) {
         ports::render(self, tables.entry(Layer::Bridges).or_default());
         hooks::render(self, firewall, tables.entry(Layer::Packets).or_default());
+        docker_ports::render(self, firewall, tables.entry(Layer::Packets).or_default());
         if let Some(hold) = &self.hold {
             hold.render(tables);
         }
@@ -109,13 +117,12 @@ impl HostAccess {
 }
 
 impl HostFirewall {
-    /// Whether the ingress rules of the container with this address may deny some clients of its published ports.
-    pub(super) fn limits_clients(&self, address: IpAddr) -> bool {
+    /// Whether ingress rules deny some clients of a published port that leads to `server`.
+    pub(super) fn limits_clients(&self, protocol: Protocol, server: SocketAddr) -> bool {
         let all = self.host_access.iter().flat_map(|access| access.containers.values());
-        let owners = all.filter(|container| container.addresses().any(|at| at == address));
-        owners.filter_map(|container| container.ingress.as_ref()).any(|(_, rules)| {
-            !rules.invalid.is_empty()
-                || rules.valid.iter().any(|it| matches!(it.peer, Source::Block(_)))
+        all.filter(|it| it.addresses().any(|at| at == server.ip())).any(|it| {
+            let port = (protocol, server.port());
+            it.ingress.as_ref().is_some_and(|(_, rules)| !it.covered.is_public(rules, port))
         })
     }
 

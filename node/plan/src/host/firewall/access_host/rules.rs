@@ -4,8 +4,8 @@
 //! | chain | purpose |
 //! | --- | --- |
 //! | `egress-ID`, `egress-lan-ID` | decide outbound connections by their original destination |
-//! | `inbound-ID` | denies forwarded connections that didn't come through a published port |
-//! | `clients-ID` | limits published ports to address blocks |
+//! | `inbound-ID` | decides forwarded connections, which must come through a published port |
+//! | `proxied-ID` | refuses Docker's proxy while its clients can't be checked |
 //! | `denied-ID`, `denied-published-ID` | count and log; separate, so that the counts survive changes of the rules |
 
 use alloc::{
@@ -15,14 +15,13 @@ use alloc::{
     vec,
     vec::Vec,
 };
-use core::net::IpAddr;
 
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 
-use super::HostAccess;
+use super::{GuardedContainer, HostAccess};
 use crate::{
-    access::{Domain, PRIVATE, RESERVED, Rules, Source, Target},
+    access::{CoveredPorts, Domain, PRIVATE, RESERVED, Rules, Source, Target},
     host::firewall::{
         self, Ct, Expr, Refusal, Set, Table, Verdict,
         access_rules::{DeniedPath, count_attempts, drop_attempts, log_attempts, match_ports},
@@ -130,38 +129,57 @@ fn reject_attempts(id: EndpointId, lacks_log: bool) -> Vec<firewall::Rule> {
 
 pub(super) fn render_inbound(
     id: EndpointId,
-    own: impl Iterator<Item = IpAddr>,
+    container: &GuardedContainer,
     allowed: &Rules<Source>,
     host: &HostAccess,
     table: &mut Table,
 ) {
-    let (denied, clients) = (format!("denied-published-{id}"), format!("clients-{id}"));
+    let denied = denied_published(id);
     let deny = |matches| rule(&[matches], Verdict::Goto(denied.clone()));
     let to_ports = |ports| match_ports(ports, Ct::ReplySourcePort);
     let mut inbound = vec![deny(match_untranslated())];
-    inbound.extend(own.map(|at| rule(&[match_block(&at.into(), Ct::Source)], Verdict::Return)));
-    inbound.push(rule(&[], Verdict::Goto(clients.clone())));
-    let (mut rules, mut limited) = (Vec::new(), BTreeSet::new());
-    for it in &allowed.valid {
-        match &it.peer {
-            Source::Any => rules.push(rule(&[to_ports(it.ports)], Verdict::Return)),
-            Source::Block(block) => {
-                rules.push(rule(
-                    &[to_ports(it.ports), match_block(block, Ct::Source)],
-                    Verdict::Return,
-                ));
-                limited.insert(it.ports);
-            }
-            Source::Project | Source::Name(_) => {}
-        }
-    }
-    if !allowed.invalid.is_empty() {
-        limited = [None].into();
-    }
-    rules.extend(limited.into_iter().map(to_ports).map(deny));
+    inbound.extend(allow_own(container));
+    inbound.extend(allowed.valid.iter().filter_map(|it| {
+        Some(rule(&[to_ports(it.ports), match_client(&it.peer)?], Verdict::Return))
+    }));
+    inbound.extend(container.covered.iter().map(to_ports).map(deny));
     table.add_regular_chain(format!("inbound-{id}"), inbound);
-    table.add_regular_chain(clients, rules);
     table.add_regular_chain(denied, drop_attempts(id, DeniedPath::Published, host.lacks_log));
+}
+
+/// Refuses the host's connections to the ports that aren't public. A dropped packet would be sent again, and Docker's
+/// proxy would then deliver the data that it has already accepted from a denied client.
+pub(super) fn refuse_proxy(allowed: &Rules<Source>, covered: &CoveredPorts) -> Vec<firewall::Rule> {
+    let to_ports = |ports| match_ports(ports, Ct::ReplySourcePort);
+    let public = allowed.valid.iter().filter(|it| it.peer == Source::Any);
+    let mut rules: Vec<_> = public.map(|it| rule(&[to_ports(it.ports)], Verdict::Return)).collect();
+    for ports in covered.iter() {
+        if ports.is_none_or(|it| it.protocol == Protocol::Tcp) {
+            let is_tcp = ports.map_or_else(|| match_protocol(Protocol::Tcp), |_| to_ports(ports));
+            rules.push([is_tcp, vec![Expr::Reject(Refusal::Reset)]].concat());
+        }
+        rules.push(rule(&[to_ports(ports)], Verdict::Drop));
+    }
+    rules
+}
+
+/// The name of the chain that denies the clients of an endpoint's published ports.
+pub(super) fn denied_published(id: EndpointId) -> String {
+    format!("denied-published-{id}")
+}
+
+/// Lets a container connect to its own published ports.
+pub(super) fn allow_own(container: &GuardedContainer) -> impl Iterator<Item = firewall::Rule> {
+    container.addresses().map(|at| rule(&[match_block(&at.into(), Ct::Source)], Verdict::Return))
+}
+
+/// Matches a source among the clients of a published port. Returns `None` for names, which only an overlay can verify.
+pub(super) fn match_client(source: &Source) -> Option<Vec<Expr>> {
+    match source {
+        Source::Any => Some(Vec::new()),
+        Source::Block(block) => Some(match_block(block, Ct::Source)),
+        Source::Project | Source::Name(_) => None,
+    }
 }
 
 /// Matches connections without DNAT.
@@ -184,10 +202,10 @@ fn domain_hash(sandbox: &str, domain: &Domain) -> impl Iterator<Item = u8> {
     Sha256::digest([&name, " ", sandbox].concat()).into_iter()
 }
 
-fn match_block(block: &IpNet, end: fn(Family) -> Ct) -> Vec<Expr> {
+pub(super) fn match_block(block: &IpNet, end: fn(Family) -> Ct) -> Vec<Expr> {
     match_subnet(block, Expr::Ct(end(family_of(block)), FIRST))
 }
 
-fn match_destination(of: Family, set: &str) -> Vec<Expr> {
+pub(super) fn match_destination(of: Family, set: &str) -> Vec<Expr> {
     in_set(Expr::Ct(Ct::Destination(of), FIRST), set)
 }

@@ -39,7 +39,7 @@ const HOST_SET: &str = "host";
 const RESTRICTED_SET: &str = "restricted";
 const SERVERS_MAP: &str = "servers";
 /// The start of Linux's default range of client ports.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+pub const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 const TCP_SYN: u8 = 2;
 
 /// Renders the sets and chains of the endpoints in `access`. `lists` holds the group lists of all restricted endpoints,
@@ -145,7 +145,8 @@ fn allow_rule(allowed: &access::Rule<Clients>, of: Family) -> Option<Rule> {
 
 /// Matches a server's TCP segment on a connection that was opened before connection tracking was enabled by the first
 /// policy rule. If conntrack saw that segment first, it would record the server as the client, and the server's ingress
-/// rules would not apply to the connection.
+/// rules would not apply to the connection. This guess by port numbers lasts only until the daemon has read the
+/// container's sockets, and has given conntrack the true directions.
 fn match_untracked_reply() -> Vec<Expr> {
     let field =
         |offset, length| Expr::Payload { base: Header::Transport, offset, length, into: FIRST };

@@ -19,8 +19,8 @@ use core::net::IpAddr;
 
 use ipnet::IpNet;
 
-pub use self::groups::GroupList;
 use self::groups::{Lists, encode_group};
+pub use self::{groups::GroupList, ingress::FIRST_EPHEMERAL_PORT};
 use super::{
     Edit, Edits, Layer, SeenFirewall, Table, Tables,
     diff::{in_place_edits, layer_edits},

@@ -226,7 +226,7 @@ impl ForwardingTests {
             Protocol::Udp => Transport::Udp,
             Protocol::Sctp => return,
         };
-        if firewall.limits_clients(to.ip()) {
+        if firewall.limits_clients(front.protocol, to) {
             return;
         }
         let mesh = firewall.mesh.as_ref().map(|mesh| &mesh.link);

@@ -1,0 +1,139 @@
+//! Applies ingress rules to the host's side of the ports that Docker publishes.
+//!
+//! Docker's proxy hides its clients behind the host's address, and a container that is also on one of Docker's bridges
+//! gets its ports at an address that netnode doesn't guard. These rules therefore select a connection by the host port
+//! that the client asked for. They never apply to the host's own processes.
+//!
+//! | chain | hook, priority | purpose |
+//! | --- | --- | --- |
+//! | `access-requests` | prerouting, dstnat - 10 | selects the packets that clients send to this host |
+//! | `access-proxy-replies`, `access-nat-replies` | output and forward, filter - 10 | select the replies, so that a connection stops in both directions |
+//! | `docker-ports` | – | jumps to the chain of each container |
+//! | `docker-ports-N` | – | decides one container's ports |
+
+use alloc::{format, vec, vec::Vec};
+
+use netnode_values::published::Published;
+
+use super::{
+    GuardedContainer, HostAccess,
+    hooks::PRIORITY,
+    rules::{HOST_SET, allow_own, denied_published, match_block, match_client, match_destination},
+};
+use crate::{
+    access::{Ports, Source},
+    host::{
+        firewall::{
+            Bind, Ct, Hook, HostFirewall, Kind, Meta, Rule, Table, Verdict,
+            access_rules::match_ports,
+            mesh::match_direction,
+            render::{chain, ct_has, match_link, match_local_destination, rule, set_name},
+            state, status,
+        },
+        links::LOOPBACK,
+    },
+    records::Family,
+};
+
+const PORTS_CHAIN: &str = "docker-ports";
+/// After connection tracking, and before any translation of the destination.
+const BEFORE_NAT: i32 = -110;
+
+pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
+    let mut jumps = Vec::new();
+    for rules in access.containers.values().filter_map(decide_ports) {
+        let name = format!("{PORTS_CHAIN}-{}", jumps.len());
+        jumps.push(rule(&[], Verdict::Jump(name.clone())));
+        table.add_regular_chain(name, rules);
+    }
+    if jumps.is_empty() {
+        return;
+    }
+    table.add_regular_chain(PORTS_CHAIN, jumps);
+    // The routing mesh has internal ports of its own, whose numbers Docker may use too.
+    let exempt = [LOOPBACK].into_iter().chain(firewall.mesh.iter().map(|it| it.link.as_str()));
+    let mut add = |name, (hook, priority), end, selected: &[Rule]| {
+        let mut rules = vec![rule(&[ct_has(Ct::State, state::RELATED)], Verdict::Accept)];
+        rules.extend(exempt.clone().map(|link| rule(&[match_link(end, link)], Verdict::Accept)));
+        let jump = |it: &Rule| rule(core::slice::from_ref(it), Verdict::Jump(PORTS_CHAIN.into()));
+        rules.extend(selected.iter().map(jump));
+        table.add_chain(name, chain(Kind::Filter, hook, priority, rules));
+    };
+    let (request, reply) = (Vec::from(match_direction(0)), Vec::from(match_direction(1)));
+    let translated = Family::BOTH.map(|of| {
+        let to_host = match_destination(of, &set_name(HOST_SET, of));
+        [reply.clone(), ct_has(Ct::Status, status::DNAT), to_host].concat()
+    });
+    let request = [request, match_local_destination()].concat();
+    add("access-requests", (Hook::Prerouting, BEFORE_NAT), Meta::InLink, &[request]);
+    add("access-proxy-replies", (Hook::Output, PRIORITY), Meta::OutLink, &[reply]);
+    add("access-nat-replies", (Hook::Forward, PRIORITY), Meta::OutLink, &translated);
+}
+
+/// Builds the chain for a container's ports, unless they are all public.
+fn decide_ports(container: &GuardedContainer) -> Option<Vec<Rule>> {
+    let mut rules = Vec::new();
+    for published in &container.docker_ports.published {
+        let select = |ports| Some(match_host_ports(published, host_ports(published, ports)?));
+        if container.is_pending {
+            rules.extend(select(None).map(|it| rule(&[it], Verdict::Drop)));
+            continue;
+        }
+        let (id, allowed) = container.ingress.as_ref()?;
+        let denied: Vec<_> = container.covered.iter().filter_map(select).collect();
+        let mut public = allowed.valid.iter().filter(|it| it.peer == Source::Any);
+        if denied.is_empty() || public.any(|it| select(it.ports) == select(None)) {
+            continue;
+        }
+        rules.extend(allowed.valid.iter().filter_map(|it| {
+            Some(rule(&[select(it.ports)?, match_client(&it.peer)?], Verdict::Return))
+        }));
+        rules
+            .extend(denied.into_iter().map(|it| rule(&[it], Verdict::Goto(denied_published(*id)))));
+    }
+    (!rules.is_empty()).then(|| allow_own(container).chain(rules).collect())
+}
+
+/// The host ports of a mapping that lead to these ports of the container. `None` selects all of its ports.
+fn host_ports(published: &Published, ports: Option<Ports>) -> Option<Ports> {
+    let all = Ports::target_of(published);
+    let Ports { protocol, first, last } = ports.or(Some(all)).filter(|it| it.overlaps(all))?;
+    let on_host = |port: u16| published.front.port.saturating_add(port - all.first);
+    Some(Ports {
+        protocol,
+        first: on_host(first.max(all.first)),
+        last: on_host(last.min(all.last)),
+    })
+}
+
+fn match_host_ports(published: &Published, ports: Ports) -> Rule {
+    let mut matches = match_ports(Some(ports), Ct::DestinationPort);
+    if let Bind::Address(at) = published.front.bind
+        && !at.is_unspecified()
+    {
+        matches.extend(match_block(&at.into(), Ct::Destination));
+    }
+    matches
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::access;
+
+    #[test]
+    fn a_rule_for_some_ports_of_a_published_range_selects_their_host_ports() {
+        let published = "8000-8009:100-109".parse().unwrap();
+        for (rule, expected) in [
+            ("any", Some((8000, 8009))),
+            ("any:103", Some((8003, 8003))),
+            ("any:90-101", Some((8000, 8001))),
+            ("any:108-9000", Some((8008, 8009))),
+            ("any:8000", None),
+            ("any:103/udp", None),
+        ] {
+            let rule: access::Rule<Source> = rule.parse().unwrap();
+            assert_eq!(host_ports(&published, rule.ports).map(|it| (it.first, it.last)), expected);
+        }
+    }
+}
