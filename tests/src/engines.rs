@@ -36,7 +36,8 @@ pub const SERVERS: &str = "NETDB_SERVERS";
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];
 /// Enables the Docker network plugin on each node.
-const FLAGS: &[&str] = &["--docker-plugin", "/run/docker/plugins/netnode.sock"];
+const FLAGS: &[&str] =
+    &["--docker-plugin", "/run/docker/plugins/netnode.sock", "--public-services", "*"];
 
 /// A Debian release with newer engines than this machine's. The `engines` lane builds its root file system.
 #[derive(Clone, Copy, Debug)]

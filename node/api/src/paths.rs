@@ -71,6 +71,10 @@ pub const SERVICES: &str = "/v1/services";
 /// [`UpdateService`](crate::services::UpdateService) and returns the [`Service`](crate::services::Service). `DELETE`
 /// removes it.
 pub const SERVICE: &str = "/v1/services/{service}";
+/// `POST` takes a [`SelectPorts`](crate::services::SelectPorts) and returns the [`Service`](crate::services::Service).
+pub const SERVICE_CLAIM: &str = "/v1/services/{service}/claim";
+/// `POST` takes a [`SelectPorts`](crate::services::SelectPorts) and returns the [`Service`](crate::services::Service).
+pub const SERVICE_RESTRICT: &str = "/v1/services/{service}/restrict";
 /// `GET` takes a [`DnsQuery`](crate::dns::DnsQuery) and returns the [`DnsAnswer`](crate::dns::DnsAnswer).
 pub const DNS_QUERY: &str = "/v1/dns/query";
 /// `GET` returns the [`Diagnosis`](crate::doctor::Diagnosis) of this host, which takes a few seconds.

@@ -37,7 +37,8 @@ pub struct CreateService {
     /// that received the traffic (`local`). Defaults to `cluster`.
     #[serde(default)]
     pub external_traffic: Option<String>,
-    /// Publish `ingress` ports only on hosts with this label, as `NAME` or `NAME=VALUE`. Defaults to all hosts.
+    /// Publish `ingress` ports only on these hosts, also on their public addresses. The value is a comma-separated list
+    /// of host labels (`NAME` or `NAME=VALUE`) and host names (`host=NAME`). Defaults to all hosts.
     #[serde(default)]
     pub publish_on: Option<String>,
     /// A TCP port for HTTP health checks. Each host returns 200 if it has backends that accept new connections, and 503
@@ -70,7 +71,7 @@ pub struct UpdateService {
     /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
     /// that received the traffic (`local`).
     pub external_traffic: Option<String>,
-    /// Publish `ingress` ports only on hosts with this label. An empty string selects all hosts.
+    /// Publish `ingress` ports only on these hosts, as when creating a service. An empty string restores the default.
     pub publish_on: Option<String>,
     /// The TCP port on which each host answers HTTP health checks for the service, or 0 to disable them.
     pub health_port: Option<u16>,
@@ -143,7 +144,7 @@ pub struct Service {
     /// Which backends receive traffic from `ingress` ports: all backends (`cluster`), or only the backends on the host
     /// that received the traffic (`local`).
     pub external_traffic: String,
-    /// The label that selects the hosts that publish the `ingress` ports. If not set, all hosts publish them.
+    /// The labels and names of the hosts that publish the `ingress` ports. If not set, all hosts publish them.
     pub publish_on: Option<String>,
     /// The TCP port on which each host answers HTTP health checks for the service.
     pub health_port: Option<u16>,
@@ -153,6 +154,10 @@ pub struct Service {
     pub conflicts: Vec<ServiceConflict>,
     /// The `ingress` ports that are not open on this host.
     pub closed: Vec<ClosedPort>,
+    /// The ports that are open on only some addresses of this host, or on all of them only because they were before an
+    /// upgrade.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub limited: Vec<LimitedPort>,
     /// The number of backends, or null if no host on the service's network responded.
     pub backends: Option<BackendCount>,
     /// The backends on this host that have a problem, such as a port conflict. Backends on other hosts are not
@@ -208,6 +213,25 @@ pub struct ClosedPort {
     pub port: String,
     /// The reason why the port is not open, for example because an endpoint or another process uses it.
     pub why: String,
+}
+
+/// A published port to which this host applies a limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LimitedPort {
+    /// The port mapping, such as `8080:80/tcp`.
+    pub port: String,
+    /// Where the port is open and why, and how to change that.
+    pub why: String,
+    /// Whether the limit concerns an address that this host has now.
+    pub is_in_effect: bool,
+}
+
+/// A request that concerns a service's ports on one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SelectPorts {
+    /// The port number on the host. Defaults to all ports of the service.
+    pub port: Option<u16>,
 }
 
 /// A conflict with an older service over a name, port or address.

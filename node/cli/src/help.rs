@@ -303,6 +303,9 @@ Published ports use Docker's syntax. To open a port on every host and forward
 it to all backends, use:
   [BIND:]PUBLISHED:TARGET[/PROTOCOL]
 
+A host without a backend opens the port only on its private addresses, unless
+BIND is its address, or --publish-on or its `public_services` setting names it.
+
 To open a port only on hosts that run a backend, and forward it to the local
 backend, use:
   mode=host,published=PORT,target=PORT[,protocol=PROTOCOL][,bind=ADDRESS]
@@ -320,6 +323,22 @@ Examples:
     -p 30000-39999:30000-39999 ftp
   netdbctl service create --network shop --endpoint-mode dnsrr \\
     -p mode=host,published=9100,target=9100 db";
+
+pub(crate) const SERVICE_CLAIM: &str = "\
+A port that a process of this host was using stays closed for the service, even
+while that process is stopped. Run this command once you have removed the
+process permanently.
+
+Examples:
+  netdbctl service claim web 8080";
+
+pub(crate) const SERVICE_RESTRICT: &str = "\
+An upgrade from 0.5.0 keeps published ports open on all addresses, and
+`netdbctl doctor` lists them. After this command, this host opens them only on
+the addresses on which it would open a new port.
+
+Examples:
+  netdbctl service restrict web 8080";
 
 pub(crate) const SERVICE_UPDATE: &str = "\
 Switching to `--endpoint-mode dnsrr` releases the service's virtual IP.

@@ -85,7 +85,8 @@ pub use engine::DnsSettings;
 use env::Env;
 use error::Result;
 pub use inventory::{
-    BoundRange, DockerPort, Index, Inventory, Listing, LocalContainer, Resolution, Resolver,
+    BindAnswer, BoundRange, DockerPort, Index, Inventory, Listing, LocalContainer, PortFacts,
+    Resolution, Resolver,
 };
 pub use keys::KEY;
 pub use labels::policy::{CheckIntent, CheckRules, ignored_network_labels};

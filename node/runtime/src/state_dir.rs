@@ -55,6 +55,9 @@ pub enum StateEntry {
     /// The tunnels for laptops and phones, including their private keys.
     #[strum(serialize = "devices.json")]
     Devices,
+    /// The ports that an upgrade has kept open, and Docker's last answers that limit the ports of services.
+    #[strum(serialize = "service-ports.json")]
+    ServicePorts,
     /// The names of the networks that have policy rules.
     #[strum(serialize = "removed-networks.json")]
     RemovedNetworks,
@@ -147,6 +150,7 @@ impl StateEntry {
             | Self::WireGuard
             | Self::InitialWireGuard
             | Self::Devices
+            | Self::ServicePorts
             | Self::RemovedNetworks
             | Self::DockerShared
             | Self::Events

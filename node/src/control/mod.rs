@@ -42,6 +42,7 @@ mod rows;
 mod scopes;
 mod select;
 mod serve;
+mod service_ports;
 mod services;
 mod socket;
 mod stream;

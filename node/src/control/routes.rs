@@ -20,7 +20,7 @@ use super::openapi::generator::{Described, Description};
 use super::{
     Control, admin, dashboard, debug, devices, diff, dns, drivers, endpoints, events, evict, find,
     findings, hosts, ipam, lb, load, machine, metrics, networks, openapi, policies, rejoin,
-    removal, rows, scopes, services, traffic, upgrade, watch, why, wireguard,
+    removal, rows, scopes, service_ports, services, traffic, upgrade, watch, why, wireguard,
 };
 
 /// A handler without its types, so that axum's routing code is generated only once.
@@ -136,6 +136,8 @@ fn network_routes() -> Vec<Route> {
         Route::new(&op::INSPECT_SERVICE, services::inspect),
         Route::new(&op::UPDATE_SERVICE, services::update),
         Route::new(&op::REMOVE_SERVICE, services::remove),
+        Route::new(&op::CLAIM_PORTS, service_ports::claim),
+        Route::new(&op::RESTRICT_PORTS, service_ports::restrict),
         Route::new(&op::LB, lb::show),
         Route::new(&op::DNS_QUERY, dns::query),
         Route::new(&op::POLICIES, policies::list),

@@ -262,9 +262,9 @@ async fn start_components(
         .map_err(|error| Failure::new(format!("failed to initialise endpoints: {error}")))?;
     let inventory = docker.as_ref().map(|docker| docker.inventory.clone());
     if let Some(inventory) = inventory.clone() {
-        endpoints.redirect_containers(inventory.clone());
-        endpoints.leave_ports_to_docker(inventory);
+        endpoints.redirect_containers(inventory);
     }
+    endpoints.follow_service_ports(inventory.clone());
     let inventory = inventory.unwrap_or_default();
     endpoints.add_rules_for_docker_ports(inventory.clone());
     let dns = Dns::start(db, &networks, &endpoints, settings, inventory.clone(), dns_claim);

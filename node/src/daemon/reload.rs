@@ -42,6 +42,7 @@ impl LiveSettings {
             self.logging.set_level(&settings.log_level);
         }
         self.parts.endpoints.host_access.set(&settings.host_access);
+        self.parts.endpoints.port_rules.reload(&settings);
         self.parts.wireguard.reload(&settings);
         self.parts.config_file.record_reload(&settings, !reloaded.needs_restart.is_empty());
         self.parts.config_file.save_copy(&wanted);

@@ -53,6 +53,7 @@ mod network_uses;
 mod open_connections;
 mod pinning;
 pub(crate) mod policy_labels;
+mod port_rules;
 mod redirects;
 mod resets;
 mod resolv_conf;
@@ -117,6 +118,7 @@ pub(crate) struct Endpoints {
     /// Held while the pins of a project are replaced.
     pinning: Arc<tokio::sync::Mutex<()>>,
     pub(crate) host_access: host_access::HostAccess,
+    pub(crate) port_rules: Arc<port_rules::PortRuleSource>,
     pub(crate) planning: PlanningClient,
     pub(crate) addresses: Arc<Addresses>,
     pub(crate) rows: Arc<RowPublisher>,

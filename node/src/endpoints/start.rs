@@ -26,6 +26,7 @@ use super::{
     gateway::Gateway,
     host_access::HostAccess,
     mesh::MeshMembership,
+    port_rules::PortRuleSource,
     resolv_conf::restore_if_unchanged,
     rows::RowPublisher,
     sandboxes::{self, SandboxHandles},
@@ -39,7 +40,7 @@ use crate::{
         store::{QuarantinedAddress, Store},
     },
     networks::{Networks, scopes::Scopes},
-    runtime::tasks,
+    runtime::{state_dir::StateEntry, tasks},
     services::Services,
     settings::{Settings, Timings},
 };
@@ -58,6 +59,9 @@ impl Endpoints {
         policy: watch::Receiver<TunnelPolicy>,
     ) -> Result<Self, StartError> {
         let state_dir = &settings.state_dir;
+        let host = (settings, db.info().await?.node.name.to_string());
+        let has_run = state_dir.join(StateEntry::Endpoints).exists();
+        let port_rules = PortRuleSource::load(host, networks.tables().services.clone(), has_run);
         let store = Store::new(state_dir, settings.address_rest);
         store.create_if_missing();
         let (locals, quarantined) =
@@ -65,7 +69,7 @@ impl Endpoints {
         let held = sandboxes::reopen(Arc::clone(&locals)).await?;
         let (history, releases) = (store.history.subscribe(), store.releases.subscribe());
         let stored = StoredEndpoints::new(store, &locals, quarantined.clone(), scopes);
-        let initial = (settings, policy.borrow().clone());
+        let initial = (settings, policy.borrow().clone(), port_rules.subscribe());
         let planning =
             planning::start(db, networks.tables(), initial, &held, (&locals, stored)).await?;
         let (open_gate, ready) = watch::channel(false);
@@ -88,6 +92,7 @@ impl Endpoints {
             proxied: watch::Sender::default(),
             redirector: Arc::default(),
             host_access: HostAccess::new(&settings.host_access, &locals),
+            port_rules: Arc::new(port_rules),
             forwarding: ForwardingTester::new(&planning),
             flows: Flows::new(networks, &planning, state_dir.clone(), held),
             planning,
@@ -113,9 +118,12 @@ impl Endpoints {
         Ok(endpoints)
     }
 
-    /// Spawns the task that releases a service's port while Docker publishes it for a container of that
-    /// service.
-    pub(crate) fn leave_ports_to_docker(&self, inventory: Inventory) {
+    /// Spawns the task that maintains the rules for the addresses of service ports. With Docker, also spawns the task
+    /// that releases a service's port while Docker publishes it for a container of that service.
+    pub(crate) fn follow_service_ports(&self, inventory: Option<Inventory>) {
+        let handles = (Arc::clone(&self.port_rules), inventory.clone().unwrap_or_default());
+        tasks::stateless("the rules for service ports", &handles, |(it, of)| it.follow(of));
+        let Some(inventory) = inventory else { return };
         let services = self.networks.tables().services.clone();
         let planning = self.planning.downgrade();
         tasks::restartable("the Docker port monitor", DockerPorts::default(), move |sent| {

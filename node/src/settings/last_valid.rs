@@ -6,16 +6,17 @@ use std::path::Path;
 use super::{Assignment, Profile, Resolved, Settings, SettingsError, Sources, file, find_group};
 
 /// The settings that grant access, and that are closed by default. A label can select this host for published ports.
-const CLOSED_BY_DEFAULT: [&str; 6] = [
+const CLOSED_BY_DEFAULT: [&str; 7] = [
     "host_access",
     "socket_group",
     "wireguard_open_ports",
     "labels",
+    "public_services",
     "dns_gateways",
     "accept_differences",
 ];
 /// The settings that restrict access. Their values in the copy stay unless the file has valid ones.
-const OPEN_BY_DEFAULT: [&str; 2] = ["listen", "wireguard_relay"];
+const OPEN_BY_DEFAULT: [&str; 3] = ["listen", "public_addresses", "wireguard_relay"];
 
 /// The settings that decide about access.
 pub(crate) fn access_settings() -> impl Iterator<Item = &'static str> {

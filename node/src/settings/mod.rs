@@ -17,6 +17,7 @@ mod invisible;
 mod labels;
 mod last_valid;
 mod open_ports;
+mod public;
 mod saved;
 mod show;
 mod spelling;
@@ -55,6 +56,7 @@ pub use labels::Labels;
 pub(crate) use last_valid::access_settings;
 pub use netnode_api::settings::Origin;
 pub use open_ports::OpenPorts;
+pub use public::{AddressBlocks, ServiceSelection};
 pub(crate) use saved::Saved;
 pub(crate) use show::{differing_lines, file_line, list};
 use table::{SETTINGS, Setting};
@@ -132,6 +134,10 @@ pub struct Settings {
     pub labels: Labels,
     /// The overlays that the host itself is attached to.
     pub host_access: NetworkSelection,
+    /// The services whose ports open on public addresses although this host has no container of them.
+    pub public_services: ServiceSelection,
+    /// The private addresses that count as public.
+    pub public_addresses: AddressBlocks,
     /// The DNS server's address in each sandbox. `None` disables DNS.
     pub dns_listen: Option<DnsAddress>,
     /// Whether DNS queries to the gateway addresses of networks are answered too.
@@ -192,6 +198,8 @@ impl Settings {
             address_rest: ring::DEFAULT_REST,
             labels: Labels::default(),
             host_access: NetworkSelection::default(),
+            public_services: ServiceSelection::default(),
+            public_addresses: AddressBlocks::default(),
             dns_listen: Some(DnsAddress(DEFAULT_DNS)),
             dns_gateways: Switch::Off,
             dns_domain: Domain(DEFAULT_DOMAIN.to_owned()),

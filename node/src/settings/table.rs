@@ -61,7 +61,7 @@ impl Setting {
 
     /// Whether the value is a comma-separated list, which the file may write as an array.
     pub(super) fn is_list(&self) -> bool {
-        matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL" | "NETWORKS")
+        matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL" | "NETWORKS" | "SERVICES")
     }
 
     /// Whether the value can be `off`, which the file may write as a boolean.
@@ -172,6 +172,12 @@ pub const SETTINGS: &[Setting] = &[
     setting!(NODE false "labels" "LABELS" labels,
         "Labels of this host, for example `edge,zone=a`. A service can use a label to select the hosts that publish \
          its ports"),
+    setting!(NODE true "public_services" "SERVICES" public_services,
+        "Services whose published ports open on this host's public addresses even if it has no container of them, \
+         separated by commas, or `*` for all (default: none)"),
+    setting!(NODE true "public_addresses" "ADDRESSES" public_addresses,
+        "Private addresses or subnets of this host that count as public for published ports, because a cloud's NAT \
+         forwards the internet's traffic to them"),
     setting!(NODE true "host_access" "NETWORKS" host_access,
         "Overlay networks whose containers this host can reach, separated by commas, or `*` for all (default: none)"),
     setting!(LOG false "log_format" "human|json" log_format, "Log format"),

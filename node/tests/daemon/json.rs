@@ -40,7 +40,7 @@ const COMPOSE: [&str; 5] =
 const COPIED_STATE: [&str; 2] = ["node confirm clone", "node confirm restored"];
 
 /// An example invocation of each `netdbctl` command, ordered so that each can succeed after the previous ones.
-const COMMAND_LINES: [&str; 69] = [
+const COMMAND_LINES: [&str; 71] = [
     "status",
     "version",
     "members",
@@ -64,6 +64,8 @@ const COMMAND_LINES: [&str; 69] = [
     "service inspect api",
     "service update api --label-add tier=front --endpoint-mode vip",
     "service ps api",
+    "service claim api 8080",
+    "service restrict api",
     "lb show api",
     "service rm api",
     "network rm web",

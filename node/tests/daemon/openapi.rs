@@ -104,6 +104,7 @@ fn example(operation: &str) -> (&'static str, String) {
         "confirmMachine" => ("", json!({ "role": "restored" }).to_string()),
         "learn" => ("", json!({ "duration_s": 60 }).to_string()),
         "updateService" => ("", json!({ "label": { "tier": "front" } }).to_string()),
+        "claimPorts" | "restrictPorts" => ("", json!({}).to_string()),
         "ipamReclaim" => ("", json!({ "nodes": ["c"], "check": true }).to_string()),
         "evict" => ("", json!({ "nodes": ["b"], "check": true }).to_string()),
         "exportAuthority" => ("", json!({ "passphrase": "x" }).to_string()),

@@ -80,7 +80,9 @@ impl Daemon {
     fn at(namespace: &Path, name: &str, address: IpAddr) -> Self {
         let binaries = Binaries::beside(env!("CARGO_BIN_EXE_netnode"));
         let host = Host::within(namespace.to_owned(), Ipv4Addr::UNSPECIFIED);
-        let node = BlockingNode::new(binaries, name, (address, PORT).into(), Some(host));
+        let mut node = BlockingNode::new(binaries, name, (address, PORT).into(), Some(host));
+        // The lab's addresses are public. `public_ports.rs` tests the default.
+        node.set("NETNODE_PUBLIC_SERVICES", "*");
         Self { name: name.to_owned(), client: node.client().clone(), node }
     }
 

@@ -9,7 +9,9 @@ use std::{
 use netnode_api::{
     doctor::Cause,
     endpoints::{AttachEndpoint, ChangeBackend, Endpoint, EndpointState},
-    services::{CreateService, PublishedPort, ServiceState, TargetPort, UpdateService},
+    services::{
+        CreateService, PublishedPort, SelectPorts, ServiceState, TargetPort, UpdateService,
+    },
 };
 
 use crate::{
@@ -97,11 +99,14 @@ fn host_mode_port_is_open_only_on_hosts_with_a_backend() {
     until("the other has it", || is_ready(&shown(&site, 0, "api-2")));
     assert_eq!(shown(&site, 0, "api-1").published, [""; 0]);
     assert!(ask(site.outside(), "192.0.2.1:8080").is_some());
-    // If a program on the host already listens on the port, publishing fails there until the program closes it.
+    // If a program on the host already listens on the port, publishing fails there until the port is claimed.
     let held = inside(site.host(1), || TcpListener::bind("0.0.0.0:8080").unwrap());
     let third = plug(&site, 1, "api-3");
     assert!(conflict(&third).contains("failed to publish 8080:80/tcp on this host"), "{third:?}");
     drop(held);
+    site.daemons[1]
+        .ask(site.daemons[1].client.claim_ports("api", &SelectPorts::default()))
+        .unwrap();
     until("it is free", || is_ready(&shown(&site, 1, "api-3")));
     assert!(ask(site.outside(), "192.0.2.2:8080").is_some());
     let unpublish = vec![TargetPort { target: 80, protocol: "tcp".into() }];
@@ -214,8 +219,8 @@ fn host_port_connections_survive_draining_until_the_backend_is_disabled() {
 }
 
 #[test]
-fn host_process_can_restart_on_a_port_that_a_service_publishes() {
-    let test = "host_process_can_restart_on_a_port_that_a_service_publishes";
+fn a_stopped_host_process_keeps_its_port_that_a_service_publishes() {
+    let test = "a_stopped_host_process_keeps_its_port_that_a_service_publishes";
     let Some(mut site) = Site::new(test, 1) else { return };
     let (host, outside) = (site.host(0).to_owned(), site.outside().to_owned());
     let (all, front) = ("0.0.0.0:8080", "192.0.2.1:8080");
@@ -240,11 +245,12 @@ fn host_process_can_restart_on_a_port_that_a_service_publishes() {
             site.daemons[0].kill();
             site.daemons[0].start();
         }
-        until("the service answers", || {
-            is_ready(&shown(&site, 0, "api-1"))
-                && ask(&outside, front).is_some()
-                && ask_udp(&outside, front).is_some()
+        until("the ports are withheld", || {
+            let service =
+                site.daemons[0].ask(site.daemons[0].client.service("api")).unwrap().service;
+            format!("{service:?}").matches("service claim api 8080").count() == 3
         });
+        assert!(ask(&outside, front).is_none() && ask_udp(&outside, front).is_none());
         program = start();
         let (tcp, udp) = &program;
         tcp.set_nonblocking(true).unwrap();

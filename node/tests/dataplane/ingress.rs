@@ -12,7 +12,7 @@ use netdb_tests::blocking::use_fast_detection;
 use netnode_api::{
     endpoints::ChangeBackend,
     networks::CreateNetwork,
-    services::{CreateService, PublishedPort, ServiceState, UpdateService},
+    services::{CreateService, PublishedPort, SelectPorts, ServiceState, UpdateService},
 };
 
 use crate::{
@@ -277,7 +277,7 @@ fn host_that_lost_its_last_backend_forwards_connections_to_other_hosts() {
 }
 
 /// Whether a connection is refused at once.
-fn is_refused(site: &Site, at: &str) -> bool {
+pub(crate) fn is_refused(site: &Site, at: &str) -> bool {
     let refused = inside(site.outside(), || TcpStream::connect(at));
     refused.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
@@ -476,7 +476,13 @@ fn a_port_conflict_on_one_host_is_reported_and_its_backend_is_reached_via_other_
         told.contains("port 8080:80/tcp is not open on this host: the port is not available"),
         "{told}"
     );
+    let claim =
+        || site.daemons[1].ask(site.daemons[1].client.claim_ports("api", &SelectPorts::default()));
+    assert!(claim().unwrap_err().to_string().contains("still listens on port 8080"));
     drop(held);
+    until("the remedy shows", || format!("{:?}", state().state).contains("service claim api 8080"));
+    assert!(is_refused(&site, &at(1)[0]));
+    claim().unwrap();
     until("it is free", || answering(&site, &at(1)).len() == 1);
     assert_eq!((state().state, state().closed), (ServiceState::Ready, vec![]));
 }

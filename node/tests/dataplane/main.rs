@@ -75,6 +75,7 @@ mod own_rows;
 mod ping;
 mod port_ranges;
 mod probes;
+mod public_ports;
 mod random;
 mod reconciler;
 mod refusals;

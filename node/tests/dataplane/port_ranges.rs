@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::TcpListener, path::PathBuf};
 use netnode_api::{
     client::ClientError,
     endpoints::ChangeBackend,
-    services::{CreateService, Service, ServiceState, UpdateService},
+    services::{CreateService, SelectPorts, Service, ServiceState, UpdateService},
 };
 
 use crate::{
@@ -191,20 +191,19 @@ fn host_process_keeps_its_port_inside_a_published_range() {
     };
     let daemon = &site.daemons[0];
     let listen = |port: u16| inside(site.host(0), || TcpListener::bind(("0.0.0.0", port)).unwrap());
-    let mut program = listen(30_022);
+    let program = listen(30_022);
     create(&site, "api", &[TCP]).unwrap();
     plug(&site, 0, "api-1");
-    for _ in 0..2 {
-        until("the conflict shows", || {
-            let state = daemon.ask(daemon.client.service("api")).unwrap().service.state;
-            matches!(state, ServiceState::Conflict(why) if why.ends_with("another process is using port 30022"))
-        });
-        until("the range is closed", || hello(&site, "192.0.2.1:30000").is_empty());
-        drop(program);
-        until("the range opens", || hello(&site, "192.0.2.1:30022").starts_with("api-1 "));
-        program = listen(30_022);
-    }
+    until("the conflict shows", || {
+        let state = daemon.ask(daemon.client.service("api")).unwrap().service.state;
+        matches!(state, ServiceState::Conflict(why) if why.ends_with("another process is using port 30022"))
+    });
+    until("the range is closed", || hello(&site, "192.0.2.1:30000").is_empty());
     drop(program);
+    until("the range opens", || hello(&site, "192.0.2.1:30000").starts_with("api-1 "));
+    assert_eq!(hello(&site, "192.0.2.1:30022"), "");
+    daemon.ask(daemon.client.claim_ports("api", &SelectPorts { port: Some(30_022) })).unwrap();
+    until("the port opens", || hello(&site, "192.0.2.1:30022").starts_with("api-1 "));
     // A listener that starts later gets no clients, and `doctor` reports it.
     let _late = listen(31_000);
     until("the doctor names it", || {

@@ -10,6 +10,9 @@ pub const MAX_RANGE: u16 = 16_384;
 /// `8000-8009:9000-9009`. nftables can't add an offset to a port number, so each such port needs its own map element.
 pub const MAX_SHIFTED: usize = 1024;
 
+/// Maximum number of ports that a service publishes. A range counts as one.
+pub const MAX_PORTS: usize = 64;
+
 /// Maximum number of published ports per endpoint. A range counts as one.
 pub const MAX_PUBLISHED: usize = 256;
 

@@ -74,6 +74,7 @@ mod kept_networks;
 mod kubernetes;
 mod life;
 mod managers;
+mod mesh_ports;
 mod move_from_bridge;
 mod names;
 mod netavark;

@@ -107,7 +107,8 @@ fn apart(options: &Options) -> Result<ExitCode> {
 impl Testbed {
     pub(super) async fn make(programs: &Programs) -> Result<Self> {
         let hosts = Hosts::new(HOSTS)?;
-        let cluster = Cluster::on_hosts(programs.binaries()?, &hosts.hosts, LAN_PROFILE).await?;
+        let flags = [LAN_PROFILE, &["--labels", "edge"]].concat();
+        let cluster = Cluster::on_hosts(programs.binaries()?, &hosts.hosts, &flags).await?;
         let mut testbed = Self { hosts, cluster, sandboxes: Vec::new() };
         create_overlay(&testbed.cluster.nodes, NETWORK).await?;
         for place in 0..testbed.cluster.nodes.len() {

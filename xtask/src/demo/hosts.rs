@@ -89,7 +89,9 @@ async fn stage(report: &mut Report) -> Result<()> {
     let binaries = Binaries::find()?;
     let members = hosts.hosts.get(..usize::from(HOSTS)).context("there are hosts")?;
     let began = Instant::now();
-    let mut cluster = Cluster::on_hosts(binaries, members, FAST_DETECTION).await?;
+    // The hosts have public addresses, and not all of them run a backend.
+    let flags = [FAST_DETECTION, &["--public-services", "*"]].concat();
+    let mut cluster = Cluster::on_hosts(binaries, members, &flags).await?;
     report.took("three hosts (network namespaces) form a cluster", began.elapsed());
     let shown = containers(&hosts, &mut cluster, report).await;
     if shown.is_err() {

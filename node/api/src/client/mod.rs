@@ -8,6 +8,7 @@ mod lines;
 mod load;
 mod networks;
 mod policies;
+mod ports;
 mod streams;
 
 use std::{

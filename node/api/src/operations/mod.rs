@@ -38,7 +38,7 @@ use crate::{
         ChangeRules, ChangedRules, Denials, Learn, Learning, Policies, PolicyQuery, Suggestion,
     },
     rows::{Load, LoadRow, Loaded, Receipt, Row, RowQuery, Table, WatchEvent, Write},
-    services::{CreateService, Service, ServiceDetail, UpdateService},
+    services::{CreateService, SelectPorts, Service, ServiceDetail, UpdateService},
     settings::Setting,
     traffic::{AllFlows, AllLinks, AllSpread},
     upgrade::Upgrade,
@@ -182,6 +182,12 @@ pub const UPDATE_SERVICE: Operation<(), Json<UpdateService>, Json<Service>> =
     declare(Post, paths::SERVICE, "updateService").summary("Update a service");
 pub const REMOVE_SERVICE: Operation<(), (), ()> = declare(Delete, paths::SERVICE, "removeService")
     .summary("Remove a service without detaching its backends");
+pub const CLAIM_PORTS: Operation<(), Json<SelectPorts>, Json<Service>> =
+    declare(Post, paths::SERVICE_CLAIM, "claimPorts")
+        .summary("Give a service the ports that stopped processes of this host have used");
+pub const RESTRICT_PORTS: Operation<(), Json<SelectPorts>, Json<Service>> =
+    declare(Post, paths::SERVICE_RESTRICT, "restrictPorts")
+        .summary("Limit the ports that an upgrade has kept open on all addresses of this host");
 pub const LB: Operation<LbQuery, (), Json<Vec<VirtualAddress>>> = declare(Get, paths::LB, "lb")
     .summary("Show how connections to virtual IPs are distributed among backends");
 pub const DNS_QUERY: Operation<DnsQuery, (), Json<DnsAnswer>> =

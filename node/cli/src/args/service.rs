@@ -39,6 +39,12 @@ pub(crate) enum Service {
     /// Update a service's ports, virtual IP, load balancing or labels
     #[command(after_help = help::SERVICE_UPDATE)]
     Update(Update),
+    /// Give a service the ports that stopped processes of this host have used
+    #[command(after_help = help::SERVICE_CLAIM)]
+    Claim(LocalPorts),
+    /// Limit the ports that an upgrade has kept open on all addresses of this host
+    #[command(after_help = help::SERVICE_RESTRICT)]
+    Restrict(LocalPorts),
     /// Remove services without detaching their endpoints
     #[command(alias = "remove", after_help = help::SERVICE)]
     Rm {
@@ -48,6 +54,16 @@ pub(crate) enum Service {
         #[command(flatten)]
         json: Json,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LocalPorts {
+    /// Service name, ID or ID prefix
+    pub(crate) service: String,
+    /// Port number on the host (default: all ports of the service)
+    pub(crate) port: Option<u16>,
+    #[command(flatten)]
+    pub(crate) json: Json,
 }
 
 #[derive(Debug, Args)]
@@ -78,8 +94,8 @@ pub(crate) struct Create {
     /// Forward published ports to backends on any host (`cluster`) or only on the receiving host (`local`)
     #[arg(long, value_name = "POLICY")]
     pub(crate) external_traffic: Option<String>,
-    /// Publish ports only on hosts that have this label (see netnode's `labels` setting)
-    #[arg(long, value_name = "NAME[=VALUE]")]
+    /// Publish ports only on these hosts, also on public addresses: host labels or `host=NAME`, separated by commas
+    #[arg(long, value_name = "HOSTS")]
     pub(crate) publish_on: Option<String>,
     /// Port for HTTP health checks; each host returns 200 while it has ready backends
     #[arg(long, value_name = "PORT")]
@@ -116,8 +132,8 @@ pub(crate) struct Update {
     /// Forward published ports to backends on any host (`cluster`) or only on the receiving host (`local`)
     #[arg(long, value_name = "POLICY")]
     pub(crate) external_traffic: Option<String>,
-    /// Publish ports only on hosts that have this label; an empty value selects all hosts
-    #[arg(long, value_name = "NAME[=VALUE]")]
+    /// Publish ports only on these hosts, as in `service create`; an empty value restores the default
+    #[arg(long, value_name = "HOSTS")]
     pub(crate) publish_on: Option<String>,
     /// Port for HTTP health checks (0 to disable); each host returns 200 while it has ready backends
     #[arg(long, value_name = "PORT")]

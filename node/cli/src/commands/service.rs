@@ -9,8 +9,8 @@ use netnode_api::{
     naming::{MIN_ID_PREFIX, select_on_hosts},
     rows::RowState,
     services::{
-        Backend, ClosedPort, CreateService, Hindered, PublishedPort, Service as ApiService,
-        ServiceDetail, ServiceState, UpdateService,
+        Backend, ClosedPort, CreateService, Hindered, LimitedPort, PublishedPort, SelectPorts,
+        Service as ApiService, ServiceDetail, ServiceState, UpdateService,
     },
     values::{BackendState, ExternalTraffic, Health, HealthDetail, PublishMode},
 };
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     Io,
-    args::service::{Create, Service, Update},
+    args::service::{Create, LocalPorts, Service, Update},
     failure::Failure,
     layout::{Cell, Column},
     terminal::Tone,
@@ -65,7 +65,8 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
         Service::Ls { format } => {
             let services = client.services().await?;
             print_list(io, format, &COLUMNS, &services, cells)?;
-            print_notes(io, format, services.iter().map(|one| (&one.name, &one.notes)))
+            let notes: Vec<_> = services.iter().map(notes).collect();
+            print_notes(io, format, services.iter().map(|one| &one.name).zip(&notes))
         }
         Service::Ps { service, format } => {
             let service = resolve(client, service).await?;
@@ -83,6 +84,18 @@ pub(super) async fn run(command: Service, client: &Client, io: &mut Io<'_>) -> R
             if json.json { print_json(io, &detail) } else { inspect(io, &detail, wide) }
         }
         Service::Update(options) => update(options, client, io).await,
+        Service::Claim(LocalPorts { service, port, json }) => {
+            let name = resolve(client, service).await?;
+            print_changed(io, json.json, &client.claim_ports(&name, &SelectPorts { port }).await?)
+        }
+        Service::Restrict(LocalPorts { service, port, json }) => {
+            let name = resolve(client, service).await?;
+            print_changed(
+                io,
+                json.json,
+                &client.restrict_ports(&name, &SelectPorts { port }).await?,
+            )
+        }
         Service::Rm { services, json } => {
             let remove = async |name: &str| client.remove_service(name).await;
             remove_each(io, &services, json.json, remove).await
@@ -166,6 +179,26 @@ async fn update(options: Update, client: &Client, io: &mut Io<'_>) -> Result<(),
     Ok(writeln!(io.out, "{}", text::escaped(&name))?)
 }
 
+fn print_changed(io: &mut Io<'_>, is_json: bool, service: &ApiService) -> Result<(), Failure> {
+    if is_json {
+        return print_json(io, service);
+    }
+    Ok(writeln!(io.out, "{}", text::escaped(&service.name))?)
+}
+
+/// The service's notes, and the limits of its ports that the table doesn't show.
+fn notes(service: &ApiService) -> Vec<String> {
+    let limited = service.limited.iter().filter(|it| it.is_in_effect);
+    let limited =
+        limited.map(|LimitedPort { port, why, .. }| format!("on this host, port {port} {why}"));
+    // A conflict is in the column STATE.
+    let closed =
+        service.closed.iter().filter(|_| !matches!(service.state, ServiceState::Conflict(_)));
+    let closed = closed
+        .map(|ClosedPort { port, why }| format!("on this host, port {port} is closed: {why}"));
+    service.notes.iter().cloned().chain(limited).chain(closed).collect()
+}
+
 fn cells(service: &ApiService) -> Vec<Cell> {
     let network = service.network_name.as_deref().unwrap_or(text::short_id(&service.network));
     let ports: Vec<String> = service.ports.iter().map(port).collect();
@@ -241,6 +274,9 @@ fn inspect(io: &mut Io<'_>, detail: &ServiceDetail, wide: bool) -> Result<(), Fa
     }
     for ClosedPort { port, why } in &service.closed {
         facts.push(("closed", format!("{port} on this host: {why}")));
+    }
+    for LimitedPort { port, why, .. } in &service.limited {
+        facts.push(("limited", format!("{port} on this host {why}")));
     }
     let hindered = service.hindered.iter().filter(|it| it.state != EndpointState::Ready);
     for Hindered { node, endpoint, state } in hindered {
@@ -340,6 +376,7 @@ mod tests {
             created_us: 0,
             conflicts: vec![],
             closed: vec![],
+            limited: vec![],
             hindered: vec![],
             degraded: vec![],
             notes: vec![],

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::activation::dockerd_pids;
 
-const DEFAULT_CONFIG_FILE: &str = "/etc/docker/daemon.json";
+pub(crate) const DEFAULT_CONFIG_FILE: &str = "/etc/docker/daemon.json";
 /// The first major version of Docker that queries all resolvers in the host's `resolv.conf` from the host's network
 /// namespace instead of the container's.
 const FIRST_VERSION_USING_HOST: u32 = 28;

@@ -33,6 +33,7 @@ use serde_json::{Value, json};
 use tokio::{net::UnixStream, time::timeout};
 
 pub(crate) use defaults::DefaultsCache;
+pub(crate) use dns::DEFAULT_CONFIG_FILE;
 pub use dns::DnsSettings;
 pub(crate) use objects::{
     Actor, Container, ContainerNetwork, ContainerSummary, Event, ListedPort, Mount,

@@ -5,12 +5,14 @@
 //! | --- | --- |
 //! | `described` | the model of one container |
 //! | `file` | keeps the descriptions over a restart of netnode |
+//! | `port_facts` | the facts that limit the addresses of service ports |
 //! | `projects` | finds the containers and placed services of a Compose project by name |
 //! | `resolve` | resolves a name in the order that Docker uses |
 
 mod described;
 mod file;
 mod listing;
+mod port_facts;
 mod projects;
 mod resolve;
 #[cfg(test)]
@@ -27,6 +29,7 @@ pub(crate) use described::{bound_ports, docker_ports};
 pub use listing::Listing;
 use netnode_api::{compose::Projects, services::PublishedPort};
 use netnode_lifecycle::docker::EngineNetwork;
+pub use port_facts::{BindAnswer, PortFacts};
 pub use resolve::{Resolution, Resolver};
 use tokio::{
     sync::{Notify, watch},
@@ -57,6 +60,7 @@ struct Shared {
     /// The latest `ports_version` that netnode has acted on, by releasing the host ports that Docker needs to bind.
     released_version: watch::Sender<u64>,
     defaults: DefaultsCache,
+    port_facts: watch::Sender<PortFacts>,
 }
 
 /// A consistent view of the inventory.

@@ -18,6 +18,8 @@ pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The label that lists the ports that every host publishes for a container's service.
 pub(crate) const PUBLISH_LABEL: &str = "netnode.publish";
+/// The label that selects the hosts that publish those ports.
+pub(crate) const PUBLISH_ON_LABEL: &str = "netnode.publish-on";
 /// The label that makes clients use the containers on their own host.
 pub(crate) const PREFER_LOCAL_LABEL: &str = "netnode.prefer-local";
 /// The label with which a user declares that other hosts or projects run replicas of a Compose service.
@@ -27,12 +29,13 @@ pub(crate) const ALLOW_LABEL: &str = "netnode.allow";
 pub(crate) const EGRESS_LABEL: &str = "netnode.egress";
 /// The label that lists the networks on which a container discovers the containers of other hosts.
 pub(crate) const DISCOVER_LABEL: &str = "netnode.discover";
-pub(crate) const KNOWN_LABELS: [&str; 8] = [
+pub(crate) const KNOWN_LABELS: [&str; 9] = [
     ALLOW_LABEL,
     DISCOVER_LABEL,
     EGRESS_LABEL,
     PREFER_LOCAL_LABEL,
     PUBLISH_LABEL,
+    PUBLISH_ON_LABEL,
     REPLICATED_LABEL,
     SERVICE_LABEL,
     VOLUMES_LABEL,
@@ -139,6 +142,8 @@ pub(crate) struct ServiceSpec {
     pub(crate) short_name: Option<String>,
     /// The unparsed value of the [`PUBLISH_LABEL`] label.
     pub(crate) publish: String,
+    /// The value of the label [`PUBLISH_ON_LABEL`], unless it is empty.
+    pub(crate) publish_on: Option<String>,
     /// The value of the label [`PREFER_LOCAL_LABEL`], if it has a valid one.
     pub(crate) prefer_local: Option<bool>,
     /// Whether Compose created the container. If so, it may be replacing an older container that still exists.
@@ -146,6 +151,11 @@ pub(crate) struct ServiceSpec {
 }
 
 impl ServiceSpec {
+    /// The values of the labels [`PUBLISH_LABEL`] and [`PUBLISH_ON_LABEL`].
+    pub(crate) fn publish_labels(&self) -> (&str, Option<&str>) {
+        (&self.publish, self.publish_on.as_deref())
+    }
+
     /// The service's name on an additional network. Each network needs its own service, because a service has
     /// virtual addresses on only one network.
     pub(crate) fn qualified_name(&self, network: &str) -> String {
@@ -176,6 +186,10 @@ pub(crate) fn service_spec(name: &str, labels: &Labels) -> Option<ServiceSpec> {
         host_project: None,
         short_name: None,
         publish,
+        publish_on: labels
+            .get(PUBLISH_ON_LABEL)
+            .map(|it| it.trim().to_owned())
+            .filter(|it| !it.is_empty()),
         prefer_local,
         is_from_compose: of_compose.is_some(),
     })

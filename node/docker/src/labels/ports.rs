@@ -1,18 +1,27 @@
 //! Parses the `netnode.publish` label, and stores it in a service's labels. This module does no I/O.
+//!
+//! Release 0.5.0 ignored an entry with an address, but stored it. Such an entry must not open a port after the upgrade,
+//! so [`parse`] accepts an address only after `bind=`. [`mark_addresses`] adds that prefix for newer services.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use netnode_api::{
     services::{PublishedPort, Service, TargetPort, UpdateService},
-    values::{Protocol, PublishMode},
+    values::{
+        Protocol, PublishMode,
+        ports::{self, MAX_PORTS, MAX_RANGE, PortRange, RangeError},
+    },
 };
 
 use crate::{
-    labels::names::{Labels, PUBLISH_LABEL},
+    labels::names::{Labels, MAX_LABEL_VALUE, PUBLISH_LABEL, PUBLISH_ON_LABEL},
     notes::Note,
 };
 
-const SYNTAX_HINT: &str = "expected PORT:PORT[/udp][@host], such as 8080:80";
+const SYNTAX_HINT: &str = "expected [ADDRESS:]PORT:PORT[/udp][@host], such as 8080:80";
+const BIND_PREFIX: &str = "bind=";
+/// The maximum number of labels of a service, of which each port range takes one.
+const MAX_SERVICE_LABELS: usize = 64;
 /// The maximum size of a service label, in bytes. A longer container label is split into parts.
 const MAX_PART_BYTES: usize = 256;
 /// The maximum number of service labels across which a container's `netnode.publish` label is stored. Together they
@@ -36,20 +45,94 @@ pub(crate) fn parse(label: &str) -> (Vec<PublishedPort>, Vec<String>) {
 
 fn port(text: &str) -> Result<PublishedPort, String> {
     let text = text.to_ascii_lowercase();
-    let (text, mode) = text.split_once('@').unwrap_or((&text, "ingress"));
-    let alone = text.split('/').next().filter(|ports| !ports.contains(':'));
-    let both = alone.map_or_else(|| text.to_owned(), |port| format!("{port}:{text}"));
+    let marked = text.strip_prefix(BIND_PREFIX);
+    let entry = marked.unwrap_or(&text);
+    let (ports, mode) = entry.split_once('@').unwrap_or((entry, "ingress"));
+    let alone = ports.split('/').next().filter(|ports| !ports.contains(':'));
+    let both = alone.map_or_else(|| ports.to_owned(), |port| format!("{port}:{ports}"));
     if both.contains('=') {
         return Err(SYNTAX_HINT.to_owned());
     }
     let port = PublishedPort { mode: mode.to_owned(), ..both.parse()? };
-    Some(port).filter(is_supported).ok_or_else(|| SYNTAX_HINT.to_owned())
+    // The daemon returns an address in its canonical spelling, and ports are compared as text.
+    let address = port.bind().filter(|it| !it.is_multicast()).as_ref().map(IpAddr::to_string);
+    match (&port.bind, &address, marked) {
+        _ if !is_supported(&port) => Err(SYNTAX_HINT.to_owned()),
+        (None, _, None) | (_, Some(_), Some(_)) => Ok(PublishedPort { bind: address, ..port }),
+        (_, Some(_), None) => Err(format!(
+            "release 0.5.0 ignored an entry with an address, so it stays closed. To open the port, write {BIND_PREFIX}{text}"
+        )),
+        _ => Err(SYNTAX_HINT.to_owned()),
+    }
+}
+
+/// Makes [`parse`] accept the entries that have an address.
+pub(crate) fn mark_addresses(label: &str) -> String {
+    let mark = |entry: &str| {
+        let marked = format!("{BIND_PREFIX}{}", entry.trim());
+        if port(&marked).is_ok() { marked } else { entry.to_owned() }
+    };
+    Vec::from_iter(label.split(',').map(mark)).join(",")
 }
 
 /// Whether the plugin can publish the port for a service.
 fn is_supported(port: &PublishedPort) -> bool {
     let has_protocol = matches!(port.protocol(), Some(Protocol::Tcp | Protocol::Udp));
-    has_protocol && port.mode().is_some() && port.bind.is_none() && port.published != 0
+    has_protocol && port.mode().is_some() && port.published != 0
+}
+
+/// Checks that both labels can be applied whole to `service`, or to a new service.
+pub(crate) fn check_limits(
+    (label, hosts): (&str, Option<&str>),
+    service: Option<&Service>,
+) -> Result<(), String> {
+    if let Some(length) = hosts.map(str::len).filter(|it| *it > MAX_LABEL_VALUE) {
+        return Err(format!(
+            "the label {PUBLISH_ON_LABEL} has {length} bytes (maximum {MAX_LABEL_VALUE})"
+        ));
+    }
+    let parts = split_label(label);
+    if parts.values().map(String::len).sum::<usize>() < label.len() {
+        let most = MAX_PARTS * MAX_PART_BYTES;
+        return Err(format!(
+            "the label {PUBLISH_LABEL} has {} bytes (maximum {most})",
+            label.len()
+        ));
+    }
+    let (mut all, _) = parse(label);
+    let mut other_labels = usize::from(hosts.is_some());
+    if let Some(service) = service {
+        let (before, _) = parse(&stored_label(service));
+        let manual = service.ports.iter().filter(|it| !before.contains(it) && !all.contains(it));
+        all.extend(manual.cloned().collect::<Vec<_>>());
+        other_labels += service.labels.keys().filter(|it| !it.starts_with(PUBLISH_LABEL)).count();
+    }
+    let exceeds = |why: String| Err(format!("the label {PUBLISH_LABEL} exceeds a limit: {why}"));
+    if let Some(count) = label.split(',').filter_map(range_size).find(|it| *it > MAX_RANGE) {
+        return exceeds(RangeError::Count(count).to_string());
+    }
+    if all.len() > MAX_PORTS {
+        return exceeds(format!(
+            "the service would have {} ports or ranges (maximum {MAX_PORTS})",
+            all.len()
+        ));
+    }
+    let labels = other_labels + parts.len() + all.iter().filter(|it| it.count.is_some()).count();
+    if labels > MAX_SERVICE_LABELS {
+        return exceeds(format!(
+            "the service would have {labels} labels (maximum {MAX_SERVICE_LABELS}), because each port range counts as one"
+        ));
+    }
+    let range = |it: &PublishedPort| {
+        (PortRange { first: it.published, count: it.count.unwrap_or(1) }, it.target)
+    };
+    PortRange::check_all(all.iter().map(range)).or_else(|error| exceeds(error.to_string()))
+}
+
+/// The number of container ports in an entry, even if the entry is invalid otherwise.
+fn range_size(entry: &str) -> Option<u16> {
+    let (mapping, _) = ports::split_protocol(entry.trim().split('@').next()?);
+    Some(mapping.rsplit(':').next()?.parse::<PortRange>().ok()?.count)
 }
 
 /// Builds a single-port mapping, unless a service could not publish that port or protocol.
@@ -76,15 +159,11 @@ pub(crate) fn stored_label(service: &Service) -> String {
     (0..MAX_PARTS).map_while(|part| service.labels.get(&part_name(part))).cloned().collect()
 }
 
-/// Splits a container's publish label into service labels.
+/// Splits a container's publish label, which must have passed [`check_limits`], into service labels.
 pub(crate) fn split_label(label: &str) -> Labels {
     let (mut rest, mut parts) = (label, Labels::new());
     for part in 0..MAX_PARTS {
-        let (mut start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART_BYTES));
-        if part + 1 == MAX_PARTS && !end.is_empty() {
-            // Cut at a comma, because a truncated port number would be a different port.
-            start = start.rsplit_once(',').map_or(start, |(whole, _)| whole);
-        }
+        let (start, end) = rest.split_at(rest.floor_char_boundary(MAX_PART_BYTES));
         parts.insert(part_name(part), start.to_owned());
         rest = end;
         if rest.is_empty() {
@@ -112,6 +191,25 @@ pub(crate) fn relabel_update(service: &Service, label: &str) -> Option<UpdateSer
     let change =
         unpublish_update(&service.ports, |port| before.contains(port) && !now.contains(port));
     Some(UpdateService { label: parts, unlabel, ..change })
+}
+
+/// Adds the changes for a container's `netnode.publish-on` label to an update. The service stores the label's last value,
+/// so that an unchanged label doesn't override `netdbctl service update`.
+pub(crate) fn with_hosts(
+    change: Option<UpdateService>,
+    service: &Service,
+    hosts: Option<&str>,
+) -> Option<UpdateService> {
+    if service.labels.get(PUBLISH_ON_LABEL).map(String::as_str) == hosts {
+        return change;
+    }
+    let mut change = change.unwrap_or_default();
+    change.publish_on = Some(hosts.unwrap_or_default().to_owned());
+    match hosts {
+        Some(hosts) => change.label.extend([(PUBLISH_ON_LABEL.to_owned(), hosts.to_owned())]),
+        None => change.unlabel.push(PUBLISH_ON_LABEL.to_owned()),
+    }
+    Some(change)
 }
 
 /// The update that unpublishes the ports that match `is_gone`.
@@ -196,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_publish_label_is_split_into_parts_and_never_truncated_within_a_port() {
+    fn a_long_publish_label_is_split_into_parts() {
         let label = |count: u16| -> String {
             (0..count).map(|n| format!("{0}:{0}/udp", 10_000 + n)).collect::<Vec<_>>().join(", ")
         };
@@ -204,8 +302,41 @@ mod tests {
         assert!(long.labels.values().all(|part| part.len() <= MAX_PART_BYTES));
         assert_eq!(stored_label(&long), label(64));
         assert_eq!(relabel_update(&long, "80").unwrap().unlabel.len(), long.labels.len() - 1);
-        let (ports, wrong) = parse(&stored_label(&service("", &label(1000))));
-        assert!(ports.len() > 64 && ports.iter().all(|port| port.protocol == "udp"));
-        assert_eq!(wrong, [""; 0]);
+    }
+
+    #[test]
+    fn each_limit_is_named_before_a_label_is_applied() {
+        let list =
+            |count: u16, entry: fn(u16) -> String| Vec::from_iter((1..=count).map(entry)).join(",");
+        let singles = |count| list(count, |it| it.to_string());
+        let ranges = |count| list(count, |it| format!("{it}0-{it}1"));
+        let told = |label: &str, hosts, of| check_limits((label, hosts), of).unwrap_err();
+        assert_eq!(check_limits((&singles(64), None), Some(&service("99", "99"))), Ok(()));
+        assert!(told(&singles(65), None, None).contains("65 ports or ranges (maximum 64)"));
+        let manual = service("99", "");
+        assert!(told(&singles(64), None, Some(&manual)).contains("65 ports or ranges"));
+        assert!(
+            told(&format!("80{}", " ".repeat(4095)), None, None)
+                .contains("4097 bytes (maximum 4096)")
+        );
+        assert!(told("80, 1-16385/udp", None, None).contains("1 to 16384 ports"));
+        assert!(
+            told("1-1000:2-1001, 2000-2024:3000-3024", None, None).contains("1025 (maximum 1024)")
+        );
+        assert!(told(&ranges(64), None, None).contains("labels (maximum 64)"));
+        assert!(told("80", Some(&"x".repeat(257)), None).contains("257 bytes (maximum 256)"));
+    }
+
+    #[test]
+    fn an_address_that_release_0_5_stored_opens_no_port_until_it_is_marked() {
+        let label = "0.0.0.0:8080:80, [2001:DB8:0::1]:53:53/udp@host, 443, eth0:81:80";
+        let (ports, wrong) = parse(label);
+        assert_eq!((ports.len(), wrong.len()), (1, 3));
+        assert!(wrong[0].ends_with("write bind=0.0.0.0:8080:80"), "{wrong:?}");
+        let marked = mark_addresses(label);
+        let binds: Vec<_> =
+            parse(&marked).0.into_iter().map(|it| it.bind.unwrap_or_default()).collect();
+        assert_eq!(binds, ["0.0.0.0", "2001:db8::1", ""]);
+        assert_eq!(mark_addresses(&marked), marked);
     }
 }

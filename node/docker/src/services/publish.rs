@@ -1,21 +1,29 @@
 //! Publishes the ports in a service's label. An unavailable port must never prevent the other ports from
-//! being published.
+//! being published, and a label that exceeds a limit must change nothing.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use netnode_api::{
     client::ClientError,
     services::{PublishedPort, Service, UpdateService},
 };
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::sleep};
 
 use crate::{
+    engine::ContainerSummary,
     env::Env,
     error::{Result, with_hint},
-    labels::{names::ServiceSpec, ports},
+    history::History,
+    labels::{
+        names::{Labels, ServiceSpec, service_spec},
+        ports,
+    },
+    notes::{Note, record_attempt},
     services::{catalog::is_idle, usage::listed_as, usage_table},
     tables,
 };
+
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Selects which idle services (those without backends) lose a port that another service requests.
 #[derive(Clone, Copy, Debug)]
@@ -44,13 +52,17 @@ impl Publisher {
         others: Vec<Service>,
         spec: &ServiceSpec,
     ) -> Result<()> {
+        // `limit_note` reports the label.
+        if ports::check_limits(spec.publish_labels(), first.as_ref()).is_err() {
+            return Ok(());
+        }
         for other in others {
-            relabel(env, other, "").await?;
+            relabel(env, other, ("", None)).await?;
         }
         if let Some(first) = first {
             // Ports that can't be published are not reported here. The periodic check of services in the `review`
             // module reports them.
-            let first = relabel(env, first, &spec.publish).await?;
+            let first = relabel(env, first, spec.publish_labels()).await?;
             self.publish(env, &first, PortEviction::Idle).await?;
         }
         Ok(())
@@ -72,7 +84,13 @@ impl Publisher {
         let _publishing = self.publish_lock.lock().await;
         let (all, mut free) = (env.node.services().await?, Vec::new());
         let Some(service) = all.iter().find(|now| now.id == service.id) else { return Ok(notes) };
-        let (wanted, _) = ports::parse(&ports::stored_label(service));
+        // A host with release 0.5.0 stores any label, and a user can add ports afterwards.
+        let label = ports::stored_label(service);
+        if let Err(why) = ports::check_limits((&label, None), Some(service)) {
+            notes.push(format!("no further port is published, because {why}"));
+            return Ok(notes);
+        }
+        let (wanted, _) = ports::parse(&label);
         missing.retain(|port| wanted.contains(port) && !service.ports.contains(port));
         for port in missing {
             let others = all.iter().filter(|other| other.id != service.id);
@@ -95,9 +113,60 @@ impl Publisher {
     }
 }
 
-/// Replaces the publish label that is stored in a service. Manually published ports are kept.
-async fn relabel(env: &Env, service: Service, label: &str) -> Result<Service> {
-    match ports::relabel_update(&service, label) {
+/// Refuses to start a new service whose labels exceed a limit.
+pub(crate) fn admit(env: &Env, container: &ContainerSummary) -> Result<()> {
+    let (name, labels) = (container.name(), &container.labels);
+    let Some(mut spec) = service_spec(name, labels).filter(|it| !it.publish.is_empty()) else {
+        return Ok(());
+    };
+    if !container.is_new() || env.state.history(name, labels) != History::New {
+        return Ok(());
+    }
+    accept_addresses(env, &mut spec, name, labels);
+    ports::check_limits(spec.publish_labels(), None).map_err(|why| {
+        format!(
+            "the ports of container {name} can't be published, because {why}. Shorten the label"
+        )
+        .into()
+    })
+}
+
+/// Returns a fault if a container's labels are not applied to its service.
+pub(crate) fn limit_note(service: &Service, spec: &ServiceSpec) -> Option<Note> {
+    let why = ports::check_limits(spec.publish_labels(), Some(service)).err()?;
+    Some(Note::fault(format!(
+        "the service keeps its earlier ports, because {why}. Shorten the label, and recreate the container"
+    )))
+}
+
+/// Lets a container's label name addresses as in `ports:`, unless the service ran under a release that ignored them.
+pub(crate) fn accept_addresses(env: &Env, spec: &mut ServiceSpec, name: &str, labels: &Labels) {
+    if env.state.history(name, labels) != History::BeforeUpgrade {
+        spec.publish = ports::mark_addresses(&spec.publish);
+    }
+}
+
+/// Tells the daemon the default bind address of the engine that has just connected.
+pub(crate) async fn read_default_bind(env: &Env) -> Infallible {
+    loop {
+        let read = env.inventory.defaults().get(&env.engine).await;
+        let task = "read Docker's default bind address, which limits the ports of services";
+        record_attempt(task, read.as_ref().err());
+        if let Ok(defaults) = read {
+            env.inventory.set_default_bind(defaults.bind_address());
+            std::future::pending::<()>().await;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Replaces the labels for ports and hosts that are stored in a service. Manually published ports are kept.
+async fn relabel(
+    env: &Env,
+    service: Service,
+    (label, hosts): (&str, Option<&str>),
+) -> Result<Service> {
+    match ports::with_hosts(ports::relabel_update(&service, label), &service, hosts) {
         Some(change) => Ok(env.node.update_service(&service.id, &change).await?),
         None => Ok(service),
     }

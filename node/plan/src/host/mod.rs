@@ -6,6 +6,7 @@
 //! | `links` | namespaces, links and their entries |
 //! | `redirects` | the gateway address, multicast and published ports in Docker containers |
 //! | `tunnels` | tunnel source and destination addresses |
+//! | `reach` | the host addresses on which a service's port is open |
 //! | `lb` | the backends of virtual addresses |
 //! | `firewall` | the packet filter |
 //! | `host_rules` | the subnets and interfaces that the user's own rules name |
@@ -41,6 +42,7 @@ pub mod paths;
 pub mod planner;
 pub mod policy;
 pub mod publish;
+pub mod reach;
 pub mod reconcile;
 pub mod redirects;
 pub mod routed;

@@ -4,6 +4,7 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::{fmt, net::IpAddr};
 
 use netdb_gossip_core::identity::Name;
+pub use netnode_values::ports::MAX_PORTS;
 use netnode_values::{Protocol, PublishMode, ServiceMode, ports};
 use serde::{Deserialize, Serialize};
 
@@ -11,9 +12,6 @@ use super::{
     ExternalTraffic, MAX_LABEL, MAX_LABELS, NetworkId, PortRange, RANGE_LABEL, RangeError, Record,
     network::labels_fit,
 };
-
-/// Maximum number of ports that a service publishes. A range counts as one.
-pub const MAX_PORTS: usize = 64;
 
 /// The label that lists a service's aliases on its network, separated by commas. Service names are unique in
 /// the cluster, but several Compose projects may each need the name `web`.
@@ -40,8 +38,8 @@ pub struct ServiceRecord {
     pub prefers_local: bool,
     /// Selects the backends that receive connections to ingress ports.
     pub external: ExternalTraffic,
-    /// Restricts ingress ports to nodes with this label, written as `NAME` or `NAME=VALUE`. By default all
-    /// nodes open them.
+    /// Restricts ingress ports to nodes with one of these comma-separated labels, each written as `NAME` or
+    /// `NAME=VALUE`. See [`crate::host::reach`].
     pub publish_on: Option<String>,
     /// A TCP port on which each node reports by HTTP whether it has backends for connections from outside.
     pub health_port: Option<u16>,
@@ -124,6 +122,11 @@ pub enum ServiceError {
         "cannot use port {0} as the health check port because the service already publishes it"
     )]
     HealthPort(u16),
+    /// The selection of hosts is empty or exceeds [`MAX_LABEL`].
+    #[error(
+        "the list of hosts that publish a service must have 1 to {MAX_LABEL} bytes, but it has {0}"
+    )]
+    PublishOn(usize),
     /// The labels exceed [`MAX_LABELS`] or [`MAX_LABEL`].
     #[error(
         "a service can have at most {MAX_LABELS} labels of up to {MAX_LABEL} bytes each; each port range counts as \
@@ -231,9 +234,9 @@ impl Record for ServiceRecord {
                 return Err(ServiceError::HealthPort(number));
             }
         }
-        let bad = |label: &String| label.is_empty() || label.len() > MAX_LABEL;
-        if self.publish_on.as_ref().is_some_and(bad) {
-            return Err(ServiceError::Labels);
+        let length = self.publish_on.as_ref().map(String::len);
+        if let Some(length) = length.filter(|it| !(1..=MAX_LABEL).contains(it)) {
+            return Err(ServiceError::PublishOn(length));
         }
         if labels_fit(&self.stored_labels()) { Ok(()) } else { Err(ServiceError::Labels) }
     }
@@ -345,6 +348,9 @@ mod tests {
         assert!(refused(|s| s.labels = labels(MAX_LABELS + 1)).contains("labels"));
         let long = "x".repeat(MAX_LABEL + 1);
         assert!(refused(|s| s.labels = [("k".into(), long.clone())].into()).contains("labels"));
+        assert!(
+            refused(|s| s.publish_on = Some(long.clone())).contains("256 bytes, but it has 257")
+        );
         let error = RecordError::Service(ServiceError::Labels);
         assert!(error.to_string().contains("at most 64 labels"));
     }

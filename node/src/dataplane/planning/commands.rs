@@ -10,6 +10,7 @@ use netnode_plan::{
     host::{
         lb::Explained,
         planner::{DockerPortRules, Forwards, Host, OwnRow, StaleConnections, State},
+        publish::Published,
         tunnels::Tunnels,
     },
     records::{EndpointId, ServiceId},
@@ -36,6 +37,8 @@ pub(crate) enum Command {
     CompareRows { tunnels: Vec<IpAddr>, reply: oneshot::Sender<BTreeSet<OwnRow>> },
     /// Releases netnode's reservations of the service ports that Docker publishes on this host.
     DockerPorts { ports: DockerPorts, released: oneshot::Sender<()> },
+    /// Gives these ports to their services, although host processes have used them.
+    ClaimPorts { ports: Vec<Published>, reply: oneshot::Sender<()> },
     /// Sets the host's rules for the ports that Docker publishes.
     DockerPortRules(DockerPortRules),
     /// Reports that an endpoint's container is running, but that its sandbox can't be found to complete the attach.
@@ -99,6 +102,10 @@ impl Planning {
             Command::DockerPorts { ports, released } => {
                 self.leave_to_docker(ports);
                 let _ = released.send(());
+            }
+            Command::ClaimPorts { ports, reply } => {
+                self.claim_ports(&ports);
+                let _ = reply.send(());
             }
             Command::DockerPortRules(rules) => {
                 self.planner.handle_docker_port_rules(rules);

@@ -48,6 +48,7 @@ use netnode_api::doctor::Cause;
 use netnode_kernel::{Linux, Sandboxes};
 use netnode_plan::host::{
     planner::{Busy, ETHERNET_MTU, Host, Locals},
+    reach::PortRules,
     tunnels::{TunnelPolicy, Tunnels},
 };
 use tokio::sync::{mpsc, watch};
@@ -88,7 +89,7 @@ const MAX_COMMANDS: usize = 128;
 pub(crate) async fn start(
     db: &NetDb,
     tables: &Tables,
-    (settings, policy): (&Settings, TunnelPolicy),
+    (settings, policy, port_rules): (&Settings, TunnelPolicy, watch::Receiver<PortRules>),
     sandboxes: &Sandboxes,
     (locals, stored): (&Arc<Locals>, StoredEndpoints),
 ) -> Result<PlanningClient, StartError> {
@@ -131,6 +132,7 @@ pub(crate) async fn start(
             host_processes,
             docker_candidates: BTreeSet::new(),
             entrances,
+            rules: port_rules,
         },
         docker_gateway: docker_gateway::GatewayWatch::new(sandboxes.clone()),
         logged: LoggedFaults::default(),

@@ -24,12 +24,14 @@ use netnode_plan::{
         firewall::{Backs, Bind, Front, Protocol},
         planner::{Busy, Hindrance},
         publish::{MAX_PUBLISHED, Published},
+        reach::PortRules,
     },
     records::{Driver, LinkName, NetworkRecord, PortRange, RangeError},
 };
 use netnode_runtime::lock;
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Socket, Type};
+use tokio::sync::watch;
 
 use super::{ingress_ports::IngressPortStore, process_ports::ProcessPorts, task::Planning};
 
@@ -128,6 +130,7 @@ pub(super) struct Ports {
     /// Service ports that Docker may be about to publish for a new container; a copy of [`DockerPorts::possible`].
     pub(super) docker_candidates: BTreeSet<Published>,
     pub(super) entrances: IngressPortStore,
+    pub(super) rules: watch::Receiver<PortRules>,
 }
 
 /// The service ports that netnode must not reserve on this host, because Docker may bind them.
@@ -144,12 +147,32 @@ impl Planning {
     pub(super) fn probe_ports(&self) -> Busy {
         let tried = self.planner.ports_to_try();
         self.ports.held.release(&tried);
-        tried.into_iter().filter_map(|port| Some((port.clone(), port_obstacle(&port)?))).collect()
+        let mut busy: Busy =
+            tried.iter().filter_map(|port| Some((port.clone(), port_obstacle(port)?))).collect();
+        for own in self.ports.host_processes.withheld() {
+            // The stored port is outdated for one plan if its service has just changed the target or the address.
+            let singles = tried.iter().filter(|it| !it.front.is_range() && it.clashes(own));
+            for port in singles.chain([own]) {
+                busy.entry(port.clone()).or_insert(Hindrance::Withheld);
+            }
+        }
+        busy
+    }
+
+    /// Forgets that host processes have used these ports. A process that still listens keeps its port.
+    pub(super) fn claim_ports(&mut self, ports: &[Published]) {
+        let tracked = self.ports.host_processes.all().iter();
+        let claimed = tracked.filter(|own| ports.iter().any(|it| it.clashes(own)));
+        let free = claimed.filter(|it| !matches!(port_obstacle(it), Some(Hindrance::InUse(_))));
+        self.ports.host_processes.forget(&free.cloned().collect());
+        self.planner.handle_changed_ports();
+        self.replan();
+        self.hold_ports(true);
     }
 
     /// Whether any port must be polled, because a host process may release it or bind it again.
     pub(super) fn waits_for_ports(&self) -> bool {
-        let is_in_use = |why: &Hindrance| matches!(why, Hindrance::InUse(_));
+        let is_in_use = |why: &Hindrance| !matches!(why, Hindrance::NoAddress { .. });
         !self.ports.host_processes.all().is_empty() || self.ports.busy.values().any(is_in_use)
     }
 
@@ -160,7 +183,11 @@ impl Planning {
                 self.planner.handle_port_in_use(&port);
             }
         }
-        self.probe_ports() != self.ports.busy
+        let is_changed = self.probe_ports() != self.ports.busy;
+        if is_changed {
+            self.planner.handle_changed_ports();
+        }
+        is_changed
     }
 
     /// Releases the given service ports so that Docker can bind them. For as long as Docker publishes a port, netnode

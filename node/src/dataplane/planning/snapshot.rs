@@ -53,6 +53,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) hosted: BTreeMap<EndpointId, Vec<Published>>,
     /// Published service ports that a host process was using first.
     pub(crate) process_ports: BTreeSet<Published>,
+    /// The ports among `process_ports` that are closed even while their process is stopped.
+    pub(crate) withheld_ports: BTreeSet<Published>,
     /// The planned ports of the routing mesh.
     pub(crate) mesh: MeshPorts,
     /// The routing mesh's internal ports on this host whose forwarding rules are already installed. Only these ports

@@ -68,6 +68,7 @@ impl Planning {
                     self.publish_states();
                 }
                 Ok(()) = self.ipsec.progress.changed() => self.publish_states(),
+                Ok(()) = self.ports.rules.changed() => self.follow_tables(),
                 Ok(()) = self.drivers.changed() => self.publish_states(),
                 () = self.docker_gateway.changed() => {
                     if self.docker_gateway.update(&mut self.planner) {
@@ -100,6 +101,7 @@ impl Planning {
     /// wakes up for the change and replans.
     pub(super) fn load_tables(&mut self) {
         let Tables { catalog, services, rows, away, .. } = &self.tables;
+        self.planner.handle_port_rules(self.ports.rules.borrow().clone());
         self.planner.handle_away(away.borrow().clone());
         self.planner.handle_catalog(catalog.borrow().clone());
         self.planner.handle_services(services.borrow().clone());
@@ -153,6 +155,7 @@ impl Planning {
             namesakes: self.planner.namesakes(),
             hosted: plan.ports.given.clone(),
             process_ports: self.ports.host_processes.without_docker_ports(),
+            withheld_ports: self.ports.host_processes.withheld().cloned().collect(),
             mesh: plan.mesh.clone(),
             settled: before.settled && !is_new,
             paths: self.paths.summary(&self.planner),

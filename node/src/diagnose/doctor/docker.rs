@@ -140,7 +140,7 @@ fn blocked_containers(context: &Context, inventory: &Inventory) -> Vec<Finding> 
         })?;
         let what = format!(
             "container {container} cannot publish port {}, because service {} already publishes \
-             that port on every host. Use a different port for the container or the service",
+             that port through the routing mesh. Use a different port for the container or the service",
             port.published, holder.name
         );
         Some(warning(Cause::Container, what))

@@ -1,19 +1,35 @@
-//! Detects published service ports that a local process also uses.
+//! Reports the ports of services that a local process also uses, or that are open on fewer or more addresses than usual.
 
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::host::publish::Published;
+use netnode_plan::{
+    host::{planner::PortLimit, publish::Published},
+    records::PublishedPort,
+};
 
 use super::warning;
-use crate::{dataplane::planning::ports::used_ports, endpoints::Endpoints};
+use crate::{
+    dataplane::planning::ports::used_ports,
+    diagnose::{Context, list, port_limits},
+    endpoints::Endpoints,
+};
 
 /// Returns a warning for each port that both a service and a local process use.
-pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
-    let shown = endpoints.watch().borrow().clone();
+pub(super) fn contested_ports(context: &Context) -> Vec<Finding> {
+    let (shown, services) = (context.endpoints.watch().borrow().clone(), context.services.all());
     let notes = shown.process_ports.iter().map(|port| {
+        let effect = if shown.withheld_ports.contains(port) {
+            "Clients don't reach the service here, even while that process is stopped"
+        } else {
+            "Clients reach the service only while that process is not listening"
+        };
+        let has_port = |it: &PublishedPort| Published::from(*it).single(port.front.port).as_ref() == Some(port);
+        let mut all = services.with_ports().map(|(_, listed)| &listed.record);
+        let service = all.find(|it| it.ports.iter().any(has_port)).map_or("SERVICE", |it| it.name.as_str());
         let what = format!(
-            "a service publishes {port}, but a process on this host was already using that port. Clients reach the \
-             service only while that process is not listening. Move the process or the service to another port. If \
-             you have removed the process permanently, unpublish the port and publish it again"
+            "a service publishes {port}, but a process on this host was already using that port. {effect}. Move the \
+             process or the service to another port. If you have removed the process permanently, run `netdbctl service \
+             claim {service} {}`",
+            port.front.port
         );
         warning(Cause::Port, what)
     });
@@ -29,4 +45,32 @@ pub(super) fn contested_ports(endpoints: &Endpoints) -> Vec<Finding> {
         Some(warning(Cause::Port, what))
     });
     notes.chain(shadowed).collect()
+}
+
+/// Returns a note for each port that the upgrade has kept open. The ports that are closed on some of this host's
+/// addresses share one note for each reason.
+pub(super) fn limited_ports(endpoints: &Endpoints) -> Vec<Finding> {
+    let shown = endpoints.watch().borrow().clone();
+    let limits: Vec<_> =
+        shown.mesh.limits.iter().filter(|it| port_limits::is_in_effect(it, &shown)).collect();
+    let name = |it: &PortLimit| format!("{} of service {}", it.port, it.service);
+    let (mut notes, mut reported) = (Vec::new(), Vec::new());
+    for limit in &limits {
+        let (state, remedy) = (port_limits::describe(limit), port_limits::remedy(limit));
+        let mut what = format!("on this host, port {} {state}. {remedy}", name(limit));
+        if !limit.is_inherited {
+            if reported.contains(&&limit.reach) {
+                continue;
+            }
+            reported.push(&limit.reach);
+            let others =
+                limits.iter().filter(|it| !it.is_inherited && it.reach == limit.reach).skip(1);
+            let others: Vec<_> = others.map(|it| name(it)).collect();
+            if !others.is_empty() {
+                what = format!("{what}. The same applies to {}", list(others));
+            }
+        }
+        notes.push(warning(Cause::Port, what));
+    }
+    notes
 }

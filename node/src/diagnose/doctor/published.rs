@@ -82,7 +82,8 @@ async fn test_port(
 /// Lists the ports that all clients may use, by their addresses on the host. Blocks the thread.
 fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
     let (catalog, all) = (context.networks.catalog(), context.endpoints.list());
-    let open = context.endpoints.planning.snapshot().mesh.open.clone();
+    let mesh = context.endpoints.planning.snapshot().mesh.clone();
+    let is_limited = |port| mesh.limits.iter().any(|it| it.port == port && !it.is_inherited);
     let own: BTreeMap<bool, IpAddr> = peers.iter().map(|it| (it.own.is_ipv4(), it.own)).collect();
     let mut workloads = BTreeMap::<&str, Workload>::new();
     for local in all.iter().map(|it| &it.local) {
@@ -94,7 +95,9 @@ fn list(context: &Context, peers: &[Peer]) -> BTreeMap<SocketAddr, Server> {
             workloads.get(&*local.netns).is_none_or(|own| own.is_public((it.front.protocol, it.to)))
         };
         let is_ready = local.backend.as_ref().is_some_and(|it| Idle::of(it, false).is_none());
-        let ours = ports::of_endpoint(context, local, |it| is_ready && open.contains(it));
+        let ours = ports::of_endpoint(context, local, |it| {
+            is_ready && mesh.open.contains(it) && !is_limited(*it)
+        });
         let ours = ours.into_iter().map(|it| (it, false));
         let dockers = context.docker_ports(local.key.as_deref());
         let dockers = dockers.into_iter().map(|it| (it.0, true));

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     cluster::rpc,
     diagnose::{
-        Reason,
+        Reason, port_limits,
         ports::{self, Inbound},
         probe::{self, ProbeResult, from_host},
     },
@@ -81,7 +81,7 @@ pub(super) async fn check(
         steps.push(Step::warn("name", format!("no host advertises {}; {assumption}", to.host)));
     }
     let number = to.port.unwrap_or(found.port.front.port);
-    let port = found.port.single(number).unwrap_or_else(|| found.port.clone());
+    let mut port = found.port.single(number).unwrap_or_else(|| found.port.clone());
     if let Bind::Address(at) = port.front.bind
         && !(at.is_unspecified() || at.is_loopback() || to.address() == Some(at))
     {
@@ -95,8 +95,49 @@ pub(super) async fn check(
             "Clients must use that address. Otherwise, publish the port without an address.";
         steps.push(step.with_advice(advice));
     }
+    let limited = limit_step(cluster, found, to.address()).await?;
+    let (limit_step, open_at) = limited.unzip();
+    steps.extend(limit_step);
+    match open_at {
+        Some(None) => return Ok(Progress::Done(steps)),
+        Some(Some(bind)) => port.front.bind = bind,
+        None => {}
+    }
     steps.extend(examine(cluster, found, &port).await?);
     Ok(Progress::Done(steps))
+}
+
+/// Reports a port that is closed on some addresses of this host. Also returns the addresses to test, unless the port is
+/// closed on the `wanted` address, or on all addresses that external clients use.
+async fn limit_step(
+    cluster: &Cluster,
+    found: &Publication<'_>,
+    wanted: Option<IpAddr>,
+) -> Result<Option<(Step, Option<Bind>)>, Stopped> {
+    let shown = cluster.context.endpoints.watch().borrow().clone();
+    let mut limits = shown.mesh.limits.iter().filter(|it| !it.is_inherited);
+    let Some(limit) = limits.find(|it| Published::from(it.port) == found.port) else {
+        return Ok(None);
+    };
+    let is_own =
+        |at: &IpAddr| at.is_loopback() || shown.setup.addresses.iter().any(|it| it.addr() == *at);
+    let entries = match wanted.filter(is_own) {
+        Some(address) => vec![address],
+        None => test_clients(&found.port).await?.iter().map(|it| it.own).collect(),
+    };
+    let (closed, open): (Vec<_>, Vec<_>) =
+        entries.into_iter().partition(|at| port_limits::excludes(limit, *at));
+    let detail =
+        format!("on {}, port {} {}", cluster.here(), limit.port, port_limits::describe(limit));
+    let advice = format!("{}.", port_limits::remedy(limit));
+    let is_limited = !closed.is_empty() || port_limits::is_in_effect(limit, &shown);
+    Ok(match open.first() {
+        _ if !is_limited => None,
+        Some(at) => {
+            Some((Step::warn("port", detail).with_advice(advice), Some(Bind::Address(*at))))
+        }
+        None => Some((Reason::PortClosed.fail("port", detail).with_advice(advice), None)),
+    })
 }
 
 /// Returns the ports that Docker publishes for the named container, or for all local containers. Fails with
@@ -237,9 +278,10 @@ fn port_step(cluster: &Cluster, found: &Publication<'_>, port: &Published) -> St
             closed(&format!("the port is published only on {at}"))
                 .with_advice("Publish the port without the loopback address.")
         }
-        _ if shown.process_ports.contains(&found.port) => {
-            closed("another process on the host was already using the port")
-                .with_advice("Publish a different port, or move that process to another port.")
+        _ if shown.process_ports.iter().any(|it| it.clashes(port)) => {
+            closed("another process on the host was already using the port").with_advice(
+                "Publish a different port, or move that process to another port and run `netdbctl service claim`.",
+            )
         }
         (.., Some(why)) => closed(why),
         (_, Some((_, mesh)), _)

@@ -23,6 +23,7 @@ use netnode_plan::{
         overlay::DEFAULT_PORT,
         planner::{self, Busy, ETHERNET_MTU, EgressLink, Host, Local, Locals, Planner},
         policy::{self, HostSetup},
+        reach::{ALL_SERVICES, PortRules},
         reconcile::{self, Action, Model, plan_filters},
         tunnels::Tunnels,
     },
@@ -423,6 +424,11 @@ fn planner(number: usize, node: NodeId, locals: &Locals, catalog: &Arc<Catalog>)
     };
     let mut planner = Planner::new(host, Arc::new(locals.clone()));
     planner.handle_catalog(Arc::clone(catalog));
+    // The hosts have public addresses, and clients use all of them.
+    planner.handle_port_rules(PortRules {
+        public_services: [ALL_SERVICES.into()].into(),
+        ..PortRules::default()
+    });
     planner.handle_setup(HostSetup {
         addresses: underlay_addresses(number).into(),
         bridge_tracking: Some(BridgeTracking::Netfilter),

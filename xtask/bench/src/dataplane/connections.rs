@@ -76,7 +76,10 @@ async fn create_service(testbed: &Testbed, backend: &Path) -> Result<(IpAddr, Ip
         count: None,
     };
     let (name, network) = (SERVICE.to_owned(), NETWORK.to_owned());
-    let wanted = CreateService { name, network, ports: vec![port], ..CreateService::default() };
+    // The client connects to a public address of a host without a backend.
+    let publish_on = Some("edge".to_owned());
+    let wanted =
+        CreateService { name, network, ports: vec![port], publish_on, ..CreateService::default() };
     let client = testbed.node(1)?.client();
     let vip =
         client.create_service(&wanted).await?.vips.first().context("it has no address")?.parse()?;

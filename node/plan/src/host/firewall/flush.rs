@@ -9,7 +9,7 @@ use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
 
-use super::{Bind, Egress, Flow, Front, HostFirewall, Protocol};
+use super::{Bind, Egress, Flow, Front, HostFirewall, PrivatePorts, Protocol};
 use crate::host::lb::Kept;
 
 /// A port mapping: (protocol number, published port, bind address, backend, port count). The count is 1
@@ -39,6 +39,7 @@ pub struct ConntrackFlush {
     /// Subnets whose outbound traffic is masqueraded.
     masqueraded: BTreeSet<IpNet>,
     yielded: BTreeSet<Front>,
+    private: PrivatePorts,
     attached: BTreeSet<IpAddr>,
     /// Addresses of endpoints that were just removed. The next user of an address must not receive replies to
     /// the old connections.
@@ -76,6 +77,7 @@ impl ConntrackFlush {
             leads,
             masqueraded,
             yielded: wanted.yielded.clone(),
+            private: wanted.private.clone(),
             attached: wanted.attached.clone(),
             remote_subnets: wanted.away.subnets.clone(),
             ..Self::default()
@@ -102,6 +104,7 @@ impl ConntrackFlush {
         let ends = before.endpoints.iter().any(keeps_less)
             || !gone.is_empty()
             || before.leads != self.leads
+            || before.private != self.private
             || !self.yielded.is_subset(&before.yielded);
         ends.then(|| {
             let subnets = self.subnets.union(&before.subnets).copied().collect();
@@ -130,7 +133,10 @@ impl ConntrackFlush {
         if !self.subnets.iter().any(|subnet| subnet.contains(&to.ip())) {
             return true;
         }
-        if self.targets_host_process(flow) && is_own(flow.front.ip()) {
+        // TCP connections outlast the closing of a public address, as they outlast the removal of a port.
+        let is_closed = flow.protocol == Protocol::Udp.number()
+            && self.private.closes(flow.protocol, flow.front.ip(), flow.front.port());
+        if (is_closed || self.targets_host_process(flow)) && is_own(flow.front.ip()) {
             return false;
         }
         if is_forwarded() {

@@ -47,6 +47,7 @@ mod others;
 mod outbound_only;
 mod port_ranges;
 mod ports;
+mod private_ports;
 pub mod probes;
 mod render;
 mod replies;
@@ -100,6 +101,7 @@ pub use half_closed::{HALF_CLOSED, HALF_CLOSED_TIMEOUT_S};
 pub use mesh::{Mesh, has_entrances, mark};
 pub use names::{ROUTED_QUERIES, routers};
 pub use others::{Other, Scope};
+pub use private_ports::PrivatePorts;
 pub use render::encode_link_name;
 pub use routed::Routed;
 pub use table::{Base, Chain, Elements, Field, Hook, Kind, Layer, Set, Table, Tables};
@@ -166,6 +168,8 @@ pub struct HostFirewall {
     pub own_links: BTreeMap<LinkName, Egress>,
     /// Published ports of this host, and their backends.
     pub published: BTreeMap<Front, Backs>,
+    /// The published ports that stay closed on public addresses.
+    pub private: PrivatePorts,
     /// The ports of Docker whose IPv6 clients bypass Docker's proxy, each with its server.
     pub direct: BTreeMap<DirectPort, SocketAddrV6>,
     /// Whether `direct` is still unknown, as just after netnode starts. If so, the installed rules for it are kept.
@@ -391,6 +395,7 @@ impl HostFirewall {
             uplinks,
             own_links,
             published,
+            private,
             direct,
             lacks_direct,
             hairpin,
@@ -421,6 +426,9 @@ impl HostFirewall {
         self.own_links.extend(own_links);
         for (front, backs) in published {
             self.published.entry(front).or_default().absorb(backs);
+        }
+        if self.private.fronts.is_empty() {
+            self.private = private;
         }
         self.direct.extend(direct);
         self.lacks_direct |= lacks_direct;

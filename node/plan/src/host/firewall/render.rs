@@ -9,7 +9,7 @@
 //! | `clear-out` | output, raw + 5 | drops outgoing cleartext packets that require IPsec |
 //! | `prerouting` | prerouting, dstnat + 5 | sends connections for this host's addresses to `publish` |
 //! | `output` | output, dstnat + 5 | does the same for connections from this host |
-//! | `publish` | – | translates published ports |
+//! | `publish` | – | translates published ports, except those that `private_ports.rs` closes on public addresses |
 //! | `user` | – | the administrator's rules, which `forward` evaluates first |
 //! | `forward` | forward, filter + 5 | isolates networks, and blocks unpublished ports |
 //! | `postrouting` | postrouting, srcnat + 5 | masquerades traffic that leaves a network |
@@ -142,6 +142,7 @@ impl HostFirewall {
         table.add_chain("leaving", filter(Hook::Output, RAW, self.untrack_outbound()));
         table.add_chain("prerouting", nat(Hook::Prerouting, DSTNAT, vec![jump_to_publish()]));
         table.add_chain("output", nat(Hook::Output, DSTNAT, self.output_rules()));
+        let publish = [super::private_ports::render(self, table), publish].concat();
         table.add_regular_chain(PUBLISH_CHAIN, publish);
         table.add_chain(USER, Chain::default());
         table.add_chain("forward", filter(Hook::Forward, FILTER, forward_rules(self)));

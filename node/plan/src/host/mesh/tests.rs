@@ -1,6 +1,6 @@
 //! Tests that a mesh node forwards connections only to nodes with backends, and that no connection is forwarded twice.
 
-use alloc::{string::ToString, vec};
+use alloc::{string::String, string::ToString, vec};
 
 use netdb_gossip_core::identity::Name;
 
@@ -218,22 +218,6 @@ fn published_port_respects_its_bind_address() {
     assert_eq!(fronts("0.0.0.0"), [("any".into(), vec!["172.18.0.2:80".into()])]);
     assert_eq!(fronts("::"), []);
     assert_eq!(fronts("192.0.2.1"), [("192.0.2.1".into(), vec!["172.18.0.2:80".into()])]);
-}
-
-#[test]
-fn the_publish_on_option_opens_service_ports_only_on_nodes_with_matching_labels() {
-    let mut record = record("web", port(None), 1);
-    let labels = |text: &[(&str, &str)]| -> BTreeMap<_, _> {
-        text.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
-    };
-    let node = labels(&[("edge", ""), ("zone", "a")]);
-    assert!(is_for(&record, &labels(&[])));
-    for (wanted, opens) in
-        [("edge", true), ("zone", true), ("zone=a", true), ("zone=b", false), ("core", false)]
-    {
-        record.publish_on = Some(wanted.into());
-        assert_eq!(is_for(&record, &node), opens, "{wanted}");
-    }
 }
 
 #[test]

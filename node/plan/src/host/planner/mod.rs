@@ -12,6 +12,7 @@
 //! | `outdated` | the networks and containers that need replanning |
 //! | `own_rows` | published rows that differ from the local state |
 //! | `ports` | host ports that services publish |
+//! | `port_limits` | the addresses on which those ports are open |
 //! | `docker_ports` | the host's rules for the ports that Docker publishes |
 //! | `refusals` | new connections to hosts that are away |
 //! | `resets` | TCP connections to released addresses |
@@ -34,6 +35,7 @@ mod local;
 mod networks;
 mod outdated;
 mod own_rows;
+mod port_limits;
 mod ports;
 mod refusals;
 mod resets;
@@ -65,6 +67,7 @@ pub use networks::ETHERNET_MTU;
 use networks::NetworkPlan;
 use outdated::Outdated;
 pub use own_rows::OwnRow;
+pub use port_limits::PortLimit;
 pub use ports::{Busy, Hindrance, MeshPorts};
 pub use refusals::AddressSets;
 use refusals::Refusals;
@@ -83,6 +86,7 @@ use crate::{
         overlay::{self, Claim, Rival},
         paths::{Path, PathParams},
         policy::{Fit, HostSetup},
+        reach::PortRules,
         tunnels::Tunnels,
     },
     multi_map::MultiMap,
@@ -200,6 +204,7 @@ pub struct Planner {
     /// The sandboxes that could not be attached to the gateway network, each with the error message.
     egress_errors: BTreeMap<String, String>,
     host_access: HostAccessPlan,
+    port_rules: PortRules,
     /// `None` until the rules are known.
     docker_ports: Option<DockerPortRules>,
     overlay_access: BTreeMap<NetworkId, OverlayAccess>,
@@ -235,6 +240,7 @@ impl Planner {
             cut_off: BTreeSet::new(),
             egress_errors: BTreeMap::new(),
             host_access: HostAccessPlan::default(),
+            port_rules: PortRules::default(),
             docker_ports: None,
             overlay_access: BTreeMap::new(),
             remote_ingress: MultiMap::default(),
@@ -480,7 +486,7 @@ impl Planner {
                 wanted.add_sandbox_firewall(sandbox, SandboxFirewall::default());
             }
         }
-        let in_use = busy.iter().filter(|(_, why)| matches!(why, Hindrance::InUse(_)));
+        let in_use = busy.iter().filter(|(_, why)| !matches!(why, Hindrance::NoAddress { .. }));
         let yielded = in_use.map(|(port, _)| port.front.clone()).collect();
         // Always list the host namespace, so that stale rules are removed.
         wanted.add_host_firewall(HostFirewall { yielded, ..HostFirewall::default() });
@@ -488,6 +494,7 @@ impl Planner {
         self.add_networks(&mut plan);
         self.plan_overlay_access(&mut plan);
         self.plan_ingress(&exits, &mut plan);
+        self.plan_port_limits(&mut plan);
         self.plan_host_access(&mut plan);
         self.plan_docker_ports(&mut plan);
         self.plan_setup(&mut plan);

@@ -241,6 +241,11 @@ impl ForwardingTests {
                 Bind::Address(at) if !at.is_unspecified() => *at,
                 _ => peer.own,
             };
+            if entrance.is_none()
+                && firewall.private.closes(front.protocol.number(), address, front.port)
+            {
+                continue;
+            }
             let tested = entrance.unwrap_or(out);
             let group = self.group(tested, Traffic::Published, address, entrance.is_some());
             if group.len() < MAX_PORTS_PER_LINK * peers.len() {
