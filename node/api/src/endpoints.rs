@@ -197,6 +197,10 @@ pub struct PrepareContainer {
     /// Whether netnode must provide the IPv6 default route, because the runtime's gateway has none.
     #[serde(default)]
     pub ipv6_gateway: bool,
+    /// With `ipv6_gateway`, the runtime's published ports whose outside IPv6 clients must not reach the runtime's proxy,
+    /// each as `[ADDRESS:]HOSTPORT:PORT[/PROTOCOL]`. netnode forwards these clients to the container, or refuses them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guarded_ports: Vec<String>,
 }
 
 /// An endpoint, which is a container's attachment to a network.

@@ -227,7 +227,9 @@ fn parse_backend(wanted: &AttachEndpoint) -> Result<Option<BackendRequest>, ApiE
 
 fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
     let service = |name: String| (!name.is_empty()).then(|| Name::new(&name)).transpose();
+    let guarded = wanted.prepare.as_ref().map_or(&[][..], |it| &it.guarded_ports);
     Ok(EndpointChanges {
+        guarded_ports: parse_all("port", guarded)?,
         name: wanted.name.as_deref().map(parse_dns_name).transpose()?,
         aliases: wanted.aliases.map(parse_aliases).transpose()?,
         service: wanted.service.map(service).transpose()?,

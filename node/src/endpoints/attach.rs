@@ -296,6 +296,7 @@ impl Endpoints {
             docker_ports: DockerPorts::default(),
             exit_mtu: listed.record.exit_mtu(),
             has_redirects: request.hand_over,
+            guarded_ports: Vec::new(),
             dns_servers: request.dns_servers,
             device_resolver: request.device_resolver,
         };

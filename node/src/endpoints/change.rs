@@ -1,7 +1,7 @@
 //! Updates an attached endpoint: its names, its backend settings, or the sandbox into which a container
 //! runtime has moved its interface.
 
-use std::{io, time::Duration};
+use std::{io, mem, time::Duration};
 
 use netdb::Name;
 use netnode_api::endpoints::PrepareContainer;
@@ -11,6 +11,7 @@ use netnode_plan::{
     host::{
         links::{HOST, Identity, Mark, waiting_name},
         planner::{Local, State},
+        publish::Published,
     },
     records::{Aliases, Backend, EndpointId, LinkName, PolicyLabels},
     tables::conflicts::FindError,
@@ -47,6 +48,8 @@ pub(crate) struct Changes {
     /// The path of the sandbox that the interface was put into, or [`HOST`].
     pub(crate) netns: Option<String>,
     pub(crate) prepare: Option<PrepareContainer>,
+    /// The parsed ports of `prepare`.
+    pub(crate) guarded_ports: Vec<Published>,
 }
 
 /// The location of an interface after a container runtime has moved it.
@@ -69,7 +72,12 @@ impl Endpoints {
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         if let Some(container) = wanted.prepare.take() {
+            let guarded = mem::take(&mut wanted.guarded_ports);
+            let is_guarded = self.guard_new_ports(id, &container, guarded).await?;
             wanted.netns = wanted.netns.or(self.prepare_container(id, container).await?);
+            if is_guarded {
+                self.planning.wait_reconciled().await;
+            }
             if wanted == Changes::default() {
                 return Ok(self.get(id).ok_or_else(unknown)?);
             }
@@ -266,6 +274,7 @@ fn apply(local: &mut Local, wanted: Changes) -> Result<(), UpdateError> {
         netns: _,
         require_enforcement: _,
         prepare: _,
+        guarded_ports: _,
     } = wanted;
     if let Some(policy) = policy {
         local.policy = policy;

@@ -43,7 +43,7 @@ impl Endpoints {
     pub(super) async fn prepare_container(
         &self,
         id: EndpointId,
-        PrepareContainer { netns: path, publishes, ipv6_gateway }: PrepareContainer,
+        PrepareContainer { netns: path, publishes, ipv6_gateway, .. }: PrepareContainer,
     ) -> Result<Option<String>, AttachError> {
         let Some(local) = self.planning.local(id) else { return Ok(None) };
         if !local.handed_over {

@@ -21,7 +21,7 @@ use crate::{
     handed_over::take,
     lab::{by_hand, in_shell, inside, links},
     outbound::Site,
-    talk::{Call, ask, ask_udp},
+    talk::{Call, ask, ask_udp, serve},
 };
 
 /// A host with Docker's gateway bridge, and the service `web`, which publishes port 80 as 8080 for TCP and UDP.
@@ -53,7 +53,8 @@ fn join(daemon: &Daemon, sandbox: &Path, ipv6_gateway: bool, policy: EndpointPol
     };
     let endpoint = daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
     let netns = sandbox.to_str().unwrap().into();
-    let prepare = Some(PrepareContainer { netns, publishes: true, ipv6_gateway });
+    let prepare =
+        Some(PrepareContainer { netns, publishes: true, ipv6_gateway, ..Default::default() });
     let change = ChangeEndpoint { prepare, ..ChangeEndpoint::default() };
     daemon.ask(daemon.client.change_endpoint(&endpoint.id, &change)).unwrap()
 }
@@ -134,6 +135,46 @@ fn a_container_interface_added_only_for_published_ports_sends_nothing_but_replie
     assert!(ask_udp(site.outside(), "192.0.2.1:8080").is_some());
     server.set_nonblocking(true).unwrap();
     assert!(server.recv(&mut [0; 16]).is_err(), "a datagram has left");
+}
+
+#[test]
+fn a_guarded_port_refuses_outside_ipv6_clients_before_the_container_exists_and_after_a_restart() {
+    let test = "a_guarded_port_refuses_outside_ipv6_clients_before_the_container_exists_and_after_a_restart";
+    let Some(mut site) = Site::new(test, 1) else { return };
+    // These servers stand in for Docker's proxy.
+    serve(site.host(0), "[::]:8025");
+    serve(site.host(0), "[::]:8026");
+    let (network, name, netns) = ("web".into(), "app".into(), "host".into());
+    let wanted = AttachEndpoint { network, name, netns, hand_over: true, ..Default::default() };
+    let daemon = &site.daemons[0];
+    let endpoint = daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
+    let prepare = Some(PrepareContainer {
+        netns: "/nonexistent".into(),
+        ipv6_gateway: true,
+        guarded_ports: vec!["8025:25/tcp".into(), "8025:25/udp".into()],
+        ..PrepareContainer::default()
+    });
+    let change = ChangeEndpoint { prepare, ..ChangeEndpoint::default() };
+    daemon.ask(daemon.client.change_endpoint(&endpoint.id, &change)).unwrap();
+    let [guarded, other] = [8025, 8026].map(|port| format!("[{}]:{port}", site.lab.hosts[0].v6));
+    let is_refused = |site: &Site| {
+        let error = Call::to(site.outside(), guarded.parse().unwrap()).err();
+        error.is_some_and(|it| it.kind() == ErrorKind::ConnectionRefused)
+    };
+    assert!(is_refused(&site) && ask_udp(site.outside(), &guarded).is_none());
+    assert!(
+        ask(site.outside(), &other).is_some() && ask(site.outside(), "192.0.2.1:8025").is_some()
+    );
+    assert!(ask(site.host(0), "[::1]:8025").is_some() && ask(site.host(0), &guarded).is_some());
+
+    site.daemons[0].stop();
+    assert!(is_refused(&site));
+    by_hand(site.host(0), "nft flush ruleset");
+    site.daemons[0].start();
+    until("the rules are back", || is_refused(&site));
+    let daemon = &site.daemons[0];
+    daemon.ask(daemon.client.remove_endpoint(&endpoint.id)).unwrap();
+    until("the port is free", || ask(site.outside(), &guarded).is_some());
 }
 
 /// Returns the notes in which `doctor` reports that a container diverts its replies.

@@ -50,18 +50,23 @@ async fn ipv6_clients_keep_their_addresses_if_the_hosts_firewall_admits_them(mut
         let output = inside(namespace, || Command::new("sh").args(["-c", &line]).output())??;
         anyhow::Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     };
-    let expect = async |port, part: &str| {
-        let has_part = async || {
+    let expect = async |port, wanted: &str| {
+        let is_seen = async || {
             let seen = seen_at(port).await?;
-            ensure!(seen.contains(part), "{seen}");
+            assert!(!seen.contains("172."), "the proxy has relayed a client of port {port}");
+            ensure!(seen == wanted, "{seen}");
             Ok(())
         };
-        until(&format!("port {port} answers with {part}"), has_part).await.unwrap();
+        until(&format!("port {port} answers with {wanted}"), is_seen).await.unwrap();
     };
     expect(8080, "[2001:db8::9]").await;
     assert_eq!(seen_at(8081).await.unwrap(), REFUSED, "the port is bound to IPv4");
-    // A server without IPv6 must stay reachable through Docker's proxy.
-    expect(8025, "172.").await;
+    let mail = async || {
+        ensure!(machine.run(&["sh", "-c", &request("[::1]:8025")]).await?.contains("172."));
+        Ok(())
+    };
+    until("the host reaches the server through Docker's proxy", mail).await.unwrap();
+    assert_eq!(seen_at(8025).await.unwrap(), REFUSED, "the server listens only on IPv4");
 
     expect(9080, "[2001:db8::9]").await;
     // Docker's proxy would accept these connections, although no server listens yet.
@@ -75,7 +80,7 @@ async fn ipv6_clients_keep_their_addresses_if_the_hosts_firewall_admits_them(mut
     for rules in ["tcp sport 80 drop", "meta l4proto != tcp drop"] {
         let chain = format!("chain out {{ type filter hook output priority 0; {rules}; }}");
         run_in(machine, other, &format!("nft 'table ip6 vpn {{ {chain}; }}'")).await.unwrap();
-        expect(9080, "172.").await;
+        expect(9080, REFUSED).await;
         run_in(machine, other, "nft delete table ip6 vpn").await.unwrap();
         expect(9080, "[2001:db8::9]").await;
     }
@@ -85,11 +90,7 @@ async fn ipv6_clients_keep_their_addresses_if_the_hosts_firewall_admits_them(mut
     run_in(machine, other, &format!("nft 'table ip own {{ {chain}; }}'")).await.unwrap();
     finding(&engines.cluster.nodes[0], "IPv6 clients can't reach 9080/tcp of container other")
         .await;
-    let is_blocked = async || {
-        ensure!(!seen_at(9080).await?.contains(':'));
-        Ok(())
-    };
-    until("the server doesn't answer", is_blocked).await.unwrap();
+    expect(9080, REFUSED).await;
 
     let nft = async |rules| drop(machine.run(&["nft", rules]).await.unwrap());
     nft("add table inet own; add chain inet own in { type filter hook input priority 1000; }; \
@@ -99,7 +100,12 @@ async fn ipv6_clients_keep_their_addresses_if_the_hosts_firewall_admits_them(mut
     nft("flush chain inet own in").await;
     expect(8080, "[2001:db8::9]").await;
     nft("add chain inet own forward { type filter hook forward priority 0; policy drop; }").await;
-    expect(8080, "172.").await;
+    expect(8080, REFUSED).await;
+    finding(
+        &engines.cluster.nodes[0],
+        "IPv6 clients can't reach 8025/tcp and 8080/tcp of container web",
+    )
+    .await;
 }
 
 on_old_and_new_docker!(containers_reach_the_ports_of_their_network_without_dockers_proxy, 1);

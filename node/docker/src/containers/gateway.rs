@@ -1,28 +1,33 @@
 //! Decides what a starting container needs in addition to Docker's gateway: an interface for the ports in its
-//! `netnode.publish` label, and a route for outbound IPv6.
+//! `netnode.publish` label, a route for outbound IPv6, and rules that keep IPv6 clients from Docker's proxy.
 
 use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
 use netnode_runtime::lock;
 
 use crate::{
-    engine::{Container, ContainerSummary, GATEWAY_NETWORK},
+    engine::{Container, ContainerSummary, GATEWAY_NETWORK, ListedPort},
     env::Env,
     error::{Result, ignore_not_found},
+    history::History,
+    labels::names::Labels,
 };
 
-/// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route.
-/// `container` is `None` if Docker's API is unavailable.
+/// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route. `ports`
+/// are the ports that Docker is about to publish. `container` is `None` if Docker's API is unavailable.
 pub(crate) async fn prepare(
     env: &Env,
     (key, endpoint): (&str, &Endpoint),
-    netns: &str,
+    (netns, ports): (&str, &[ListedPort]),
     container: Option<&ContainerSummary>,
 ) -> Result<()> {
     let has_v6 = endpoint.addresses().any(|address| address.addr().is_ipv6());
     if has_v6 && container.is_none() {
         lock(&env.unconfirmed_routes).insert(key.to_owned());
     }
+    let guards_all = container.map(|it| guards_all_ports(env, it.name(), &it.labels));
+    let guarded = env.inventory.read().guarded_bindings(ports, guards_all);
     let prepare = PrepareContainer {
+        guarded_ports: guarded.iter().map(ToString::to_string).collect(),
         netns: netns.to_owned(),
         // If the lookup fails, assume that the container publishes no ports, so that it can still start. If it does
         // publish ports, netnode adds the interface for them after the start.
@@ -31,6 +36,11 @@ pub(crate) async fn prepare(
     };
     let change = ChangeEndpoint { prepare: Some(prepare), ..ChangeEndpoint::default() };
     ignore_not_found(env.node.change_endpoint(key, &change).await)
+}
+
+/// Whether all ports of a container refuse the IPv6 clients that Docker's proxy would relay.
+pub(crate) fn guards_all_ports(env: &Env, name: &str, labels: &Labels) -> bool {
+    env.state.history(name, labels) != History::BeforeUpgrade
 }
 
 /// Withdraws the IPv6 default route that a container got at boot, if Docker turns out to provide one too. A VPN

@@ -165,7 +165,7 @@ impl Plugin {
             let sandbox = container.network_settings.sandbox_key.clone();
             self.hand_overs.start(&self.env, key.clone(), sandbox.clone());
             let listed = self.env.engine.container_summary(&container.id).await?;
-            gateway::prepare(&self.env, (key, endpoint), &sandbox, listed.as_ref()).await?;
+            gateway::prepare(&self.env, (key, endpoint), (&sandbox, &[]), listed.as_ref()).await?;
         }
         set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
@@ -210,6 +210,8 @@ pub(crate) async fn container_info(
     // Docker's DNS settings are optional, so a failure to read them must not keep the container from being registered.
     let dns = env.engine.dns_settings().await;
     record_attempt("read Docker's version", dns.as_ref().err());
+    info.guards_all_ports =
+        gateway::guards_all_ports(env, &container.name, &container.config.labels);
     info.prefers_project = prefers_project(env, container);
     let dns = dns.unwrap_or_default().with_servers(&container.host_config.dns);
     let lacks_gateway = differences::lacks_gateway(env, container);

@@ -64,6 +64,9 @@ pub struct LocalContainer {
     /// The ports among `bound_ports` that Docker has published for IPv6.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) ipv6_ports: Vec<BoundRange>,
+    /// Whether all of `ipv6_ports` are guarded. They aren't for a service that ran under release 0.5.0 or earlier.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) guards_all_ports: bool,
     pub(super) is_unstarted: bool,
     /// The ways in which the container can get around policy rules.
     #[serde(default)]
@@ -158,6 +161,7 @@ impl LocalContainer {
             ipv6_ports: bound_ports(
                 placement.bindings.iter().filter(|it| it.address.contains(':')),
             ),
+            guards_all_ports: false,
             is_unstarted: container.state.status == "created",
             bypasses: bypasses(container, |source| is_same_file(source.as_ref(), socket)),
             dns: None,

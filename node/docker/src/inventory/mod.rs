@@ -6,11 +6,13 @@
 //! | `described` | the model of one container |
 //! | `file` | keeps the descriptions over a restart of netnode |
 //! | `port_facts` | the facts that limit the addresses of service ports |
+//! | `guarded` | the ports whose IPv6 clients must not reach Docker's proxy |
 //! | `projects` | finds the containers and placed services of a Compose project by name |
 //! | `resolve` | resolves a name in the order that Docker uses |
 
 mod described;
 mod file;
+mod guarded;
 mod listing;
 mod port_facts;
 mod projects;
@@ -305,11 +307,6 @@ impl Index {
     /// is empty until the container has been inspected with that endpoint.
     pub fn networks_beside(&self, key: &str) -> &[Attachment] {
         self.container_of(key).map_or(&[], |container| &container.networks)
-    }
-
-    /// The ports that Docker publishes at the host's IPv6 addresses for an endpoint's container.
-    pub fn ipv6_ports(&self, key: &str) -> &[BoundRange] {
-        self.container_of(key).map_or(&[], |container| &container.ipv6_ports)
     }
 
     /// The ports that Docker publishes for service containers, including stopped containers.

@@ -1,46 +1,49 @@
-//! Reports the ports of Docker whose IPv6 clients appear as a private IPv4 address, although the container has IPv6.
+//! Reports the ports of Docker whose IPv6 clients are refused or appear as a private IPv4 address, although the container
+//! is on a network with IPv6.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::doctor::{Cause, Finding};
-use netnode_plan::{
-    host::firewall::{Hook, probes::Tool},
-    records::Protocol,
-};
+use netnode_plan::host::firewall::{Hook, probes::Tool};
 
 use super::warning;
 use crate::{
     diagnose::list,
-    endpoints::docker_rules::{Obstacle, Proxied, SMTP_PORTS},
+    endpoints::docker_rules::{Obstacle, Proxied},
 };
 
-/// Returns a finding for each container and reason. It is a fault if it can make a mail server an open relay.
+/// Returns a finding for each container and reason. It is only a note if the container itself keeps the clients out.
 pub(super) fn examine(all: &[Proxied]) -> Vec<Finding> {
-    let mut groups = BTreeMap::<_, Vec<&Proxied>>::new();
-    for it in all {
-        groups.entry((&it.container, &it.obstacle)).or_default().push(it);
+    let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
+    for Proxied { container, port, is_refused, obstacle } in all {
+        let is_closed = *is_refused || *obstacle == Obstacle::ProxyBlocked;
+        groups
+            .entry((container, obstacle, is_closed))
+            .or_default()
+            .insert((port.port, port.protocol));
     }
-    let finding = |((name, obstacle), ports): ((&String, &Obstacle), Vec<&Proxied>)| {
-        let is_blocked = *obstacle == Obstacle::ProxyBlocked;
-        let is_mail =
-            |it: &&Proxied| it.port.protocol == Protocol::Tcp && SMTP_PORTS.contains(&it.target);
-        let is_fault = !is_blocked && ports.iter().any(is_mail);
-        let ports: BTreeSet<_> = ports.iter().map(|it| (it.port.port, it.port.protocol)).collect();
+    let findings = groups.into_iter().map(|((name, obstacle, is_closed), ports)| {
         let ports = list(ports.iter().map(|(port, protocol)| format!("{port}/{protocol}")));
-        let risk = if is_fault { "can make a mail server an open relay" } else { "it may trust" };
         let cause = explain(obstacle);
-        let what = if is_blocked {
-            format!("IPv6 clients can't reach {ports} of container {name}, because {cause}")
+        let what = if is_closed {
+            format!(
+                "IPv6 clients can't reach {ports} of container {name}, because {cause}. If you don't need these \
+                 clients, start the entry in `ports:` with `0.0.0.0:`"
+            )
         } else {
             format!(
-                "container {name} sees the IPv6 clients of {ports} as a private IPv4 address, which {risk}. These \
+                "container {name} sees the IPv6 clients of {ports} as a private IPv4 address, which it may trust. These \
                  clients go through Docker's proxy, because {cause}. To refuse IPv6 clients instead, start the entry in \
                  `ports:` with `0.0.0.0:`"
             )
         };
-        Finding { is_fault, container: Some(name.clone()), ..warning(Cause::Port, what) }
-    };
-    groups.into_iter().map(finding).collect()
+        let is_chosen = matches!(
+            obstacle,
+            Obstacle::Disabled | Obstacle::Route(_) | Obstacle::ContainerFirewall(_) | Obstacle::ProxyBlocked
+        );
+        Finding { is_fault: !(is_closed && is_chosen), container: Some(name.clone()), ..warning(Cause::Port, what) }
+    });
+    findings.collect()
 }
 
 fn explain(obstacle: &Obstacle) -> String {
@@ -50,6 +53,10 @@ fn explain(obstacle: &Obstacle) -> String {
         }
         Obstacle::Range => "they use a long range of UDP ports. Publish the range with the label \
              `netnode.publish` instead"
+            .into(),
+        Obstacle::Disabled => "the container has disabled IPv6".into(),
+        Obstacle::Link => "the container has no gateway interface with IPv6, which only an overlay network provides. \
+             Publish the port with the label `netnode.publish` instead"
             .into(),
         Obstacle::Kernel => {
             "this host's kernel lacks CONFIG_NFT_DUP_IPV6 or CONFIG_NF_CONNTRACK_ZONES. \
@@ -88,21 +95,25 @@ fn explain(obstacle: &Obstacle) -> String {
 
 #[cfg(test)]
 mod tests {
-    use netnode_plan::host::firewall::DirectPort;
+    use netnode_plan::{host::firewall::DirectPort, records::Protocol};
 
     use super::*;
 
     #[test]
-    fn hidden_ipv6_clients_are_a_fault_only_for_a_mail_server() {
-        let proxied = |container: &str, port, target| Proxied {
+    fn relayed_ipv6_clients_are_a_fault_and_refused_clients_only_if_the_host_is_the_cause() {
+        let proxied = |container: &str, port, is_refused, obstacle| Proxied {
             container: container.into(),
             port: DirectPort { address: None, protocol: Protocol::Tcp, port },
-            target,
-            obstacle: Obstacle::Listener,
+            is_refused,
+            obstacle,
         };
-        let all = [proxied("mail", 2525, 25), proxied("mail", 993, 993), proxied("web", 25, 80)];
-        let findings = examine(&all);
-        assert_eq!(findings.iter().map(|it| it.is_fault).collect::<Vec<_>>(), [true, false]);
-        assert!(findings[0].what.contains("993/tcp and 2525/tcp"), "{}", findings[0].what);
+        let findings = examine(&[
+            proxied("new", 80, true, Obstacle::Kernel),
+            proxied("old", 2525, false, Obstacle::Listener),
+            proxied("old", 993, false, Obstacle::Listener),
+            proxied("vpn", 25, true, Obstacle::Disabled),
+        ]);
+        assert_eq!(findings.iter().map(|it| it.is_fault).collect::<Vec<_>>(), [true, true, false]);
+        assert!(findings[1].what.contains("993/tcp and 2525/tcp"), "{}", findings[1].what);
     }
 }

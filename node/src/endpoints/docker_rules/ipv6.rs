@@ -1,9 +1,9 @@
 //! Selects the ports of Docker whose IPv6 clients bypass Docker's proxy.
 //!
-//! A port that works through the proxy must never stop working. It is therefore selected only if its server listens on
-//! IPv6, and if neither the host nor the container would drop or divert the connection. A port that the container
-//! blocks for the proxy must stay blocked. Only the ports of mail servers and the ports in TCP ranges are selected before
-//! they have a server. All functions block.
+//! A port is selected only if neither the host nor the container would drop or divert the connection. A port that the
+//! container blocks for the proxy must stay blocked. A [guarded](super::guard) port is selected before it has a server,
+//! because its clients would be refused otherwise. Any other port works through the proxy and must never stop working,
+//! so its server must listen on IPv6, unless the port is in a TCP range. All functions block.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,6 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv6Net};
-use netnode_docker::BoundRange;
 use netnode_kernel::{
     ContainerFirewall, Freshness, Namespace, RedirectSockets, Sandboxes, listeners_in, next_hop,
     outside_peers, reply_hop, supports, test_firewalls,
@@ -33,12 +32,10 @@ use crate::settings::DEFAULT_DNS;
 
 /// Maximum number of a container's ports that are traced through its firewall. The other ports count as open.
 const MAX_TRACED_PORTS: usize = 64;
-/// The ports of mail servers, which usually relay mail for private addresses.
-pub(crate) const SMTP_PORTS: [u16; 3] = [25, 465, 587];
 /// The length of the shortest TCP range whose ports may be opened on demand, as for passive FTP.
 const MIN_TCP_RANGE: u16 = 3;
-/// The length of the longest UDP range that bypasses the proxy. A media server opens a port of a longer range for each
-/// call, and the client's address must not change during the call, when netnode finds that port.
+/// The length of the longest unguarded UDP range that bypasses the proxy. A media server opens a port of a longer range
+/// for each call, and the client's address must not change during the call, when netnode finds that port.
 const MAX_UDP_RANGE: u16 = 16;
 /// The server port of the packets that test the host's firewalls.
 const TEST_PORT: u16 = 443;
@@ -58,16 +55,20 @@ pub(super) struct Candidate {
     link: LinkName,
     bridge: LinkName,
     address: Ipv6Net,
+    /// Whether the container has disabled IPv6.
+    lacks_v6: bool,
     ports: Vec<Published>,
+    /// The container's ports whose clients are refused unless they bypass the proxy.
+    guarded: BTreeSet<Server>,
 }
 
-/// A port whose IPv6 clients go through Docker's proxy, although its container has IPv6.
+/// A port whose IPv6 clients can't bypass Docker's proxy, although its container is on a network with IPv6.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Proxied {
     pub(crate) container: String,
     pub(crate) port: DirectPort,
-    /// The port number in the container.
-    pub(crate) target: u16,
+    /// Whether the clients are refused. Otherwise, the proxy relays them.
+    pub(crate) is_refused: bool,
     pub(crate) obstacle: Obstacle,
 }
 
@@ -78,6 +79,10 @@ pub(crate) enum Obstacle {
     Listener,
     /// The port is in a UDP range that is longer than [`MAX_UDP_RANGE`].
     Range,
+    /// The container has disabled IPv6.
+    Disabled,
+    /// The container has no gateway link with IPv6.
+    Link,
     /// The kernel rejects the rules.
     Kernel,
     /// A firewall of the host drops packets to or from this bridge.
@@ -118,6 +123,19 @@ struct Findings {
     blocked: BTreeMap<Server, Obstacle>,
 }
 
+impl Proxied {
+    /// The guarded ports of an endpoint whose container has no gateway link with IPv6.
+    pub(super) fn without_link(local: &Local) -> impl Iterator<Item = Self> {
+        let ports = local.guarded_ports.iter().flat_map(|it| DirectPort::all_of(&it.front));
+        ports.map(|port| Self {
+            container: local.name.to_string(),
+            port,
+            is_refused: true,
+            obstacle: Obstacle::Link,
+        })
+    }
+}
+
 impl ProxyPath {
     fn find(sandbox: &Namespace) -> Option<Self> {
         let links = RedirectSockets::open(sandbox).ok()?.links().ok()?;
@@ -139,23 +157,26 @@ impl ProxyPath {
 }
 
 impl Candidate {
-    pub(super) fn new(endpoint: EndpointId, local: &Local, ports: &[BoundRange]) -> Option<Self> {
+    pub(super) fn new(
+        endpoint: EndpointId,
+        local: &Local,
+        ports: Option<Vec<Published>>,
+    ) -> Option<Self> {
         // With any other kind of link, Docker's gateway has IPv6, and Docker translates the connections itself.
         let link = local.egress_link.as_ref().filter(|_| local.has_ipv6_exit())?;
         let v6 = |net| if let IpNet::V6(net) = net { Some(net) } else { None };
-        let is_local = |at: IpAddr| at.is_loopback() || at.is_ipv4();
-        let ports = ports.iter().map(|it| it.0.clone()).filter(|it| {
-            it.front.protocol != Protocol::Sctp
-                && !matches!(it.front.bind, Bind::Address(at) if is_local(at))
-        });
+        // Until Docker has described the container, only its guarded ports are known.
+        let ports = ports.unwrap_or_else(|| local.guarded_ports.clone());
         Some(Self {
             endpoint,
             name: local.name.to_string(),
             sandbox: local.netns.clone(),
             link: link.interface.clone(),
             bridge: bridge_name(link.network)?,
-            address: link.usable_addresses().find_map(v6)?,
-            ports: Some(ports.collect::<Vec<_>>()).filter(|it| !it.is_empty())?,
+            address: link.addresses.iter().copied().find_map(v6)?,
+            lacks_v6: link.lacks_v6,
+            ports: Some(ports).filter(|it| !it.is_empty())?,
+            guarded: local.guarded_ports.iter().flat_map(targets).collect(),
         })
     }
 
@@ -181,8 +202,7 @@ impl Candidate {
     fn tcp_ranges(&self) -> BTreeSet<Server> {
         let is_range =
             |it: &&Published| it.front.protocol == Protocol::Tcp && it.front.count >= MIN_TCP_RANGE;
-        let targets = |it: &Published| (it.to..=u16::MAX).take(it.front.count.into());
-        self.ports.iter().filter(is_range).flat_map(targets).map(|it| (Protocol::Tcp, it)).collect()
+        self.ports.iter().filter(is_range).flat_map(targets).collect()
     }
 
     /// For each published port that has one of the `listeners`, whether it can take IPv6 connections directly.
@@ -253,13 +273,15 @@ impl Selector {
         &mut self,
         sandboxes: &Sandboxes,
         candidates: &[Candidate],
+        unlinked: Vec<Proxied>,
     ) -> (BTreeMap<DirectPort, (EndpointId, SocketAddrV6)>, Vec<Proxied>) {
         self.0.retain(|id, _| candidates.iter().any(|it| it.endpoint == *id));
-        let (mut direct, mut proxied) = (BTreeMap::new(), Vec::new());
+        let (mut direct, mut proxied) = (BTreeMap::new(), unlinked);
         // A host without an IPv6 address has no IPv6 clients.
-        let peers = if candidates.is_empty() { Vec::new() } else { outside_peers() };
+        let peers =
+            if candidates.is_empty() && proxied.is_empty() { Vec::new() } else { outside_peers() };
         let Some(peer) = peers.iter().find(|it| it.address.is_ipv6()) else {
-            return (direct, proxied);
+            return (direct, Vec::new());
         };
         for candidate in candidates {
             let Ok(sandbox) = sandboxes.find(&candidate.sandbox) else { continue };
@@ -268,7 +290,8 @@ impl Selector {
                 for port in candidate.fronts(server) {
                     if let Some(obstacle) = obstacle.clone() {
                         let container = candidate.name.clone();
-                        proxied.push(Proxied { container, port, target, obstacle });
+                        let is_refused = candidate.guarded.contains(&server);
+                        proxied.push(Proxied { container, port, is_refused, obstacle });
                     } else {
                         let to = SocketAddrV6::new(candidate.address.addr(), target, 0, 0);
                         direct.insert(port, (candidate.endpoint, to));
@@ -288,19 +311,20 @@ impl Findings {
         sandbox: &Namespace,
         peer: &Peer,
     ) -> BTreeMap<Server, Option<Obstacle>> {
+        if candidate.lacks_v6 {
+            let all = candidate.ports.iter().flat_map(targets);
+            return all.map(|server| (server, Some(Obstacle::Disabled))).collect();
+        }
         let protocols: BTreeSet<_> = candidate.ports.iter().map(|it| it.front.protocol).collect();
         let (ranges, mut obstacles) = (candidate.tcp_ranges(), BTreeMap::new());
         // A port that was opened for an IPv4 client may be opened for an IPv6 client next.
         self.servers.retain(|server, has_v6| *has_v6 || !ranges.contains(server));
-        // A mail server would be an open relay until its socket is found. Senders retry a refused connection.
-        for server in SMTP_PORTS.map(|port| (Protocol::Tcp, port)) {
-            if candidate.fronts(server).next().is_some() {
-                self.servers.entry(server).or_insert(true);
-            }
-        }
+        // The container's kernel refuses these clients until a server listens on IPv6, as on a bridge.
+        self.servers.extend(candidate.guarded.iter().map(|server| (*server, true)));
         for protocol in protocols {
             let listeners = listeners_in(sandbox, protocol).unwrap_or_default();
-            self.servers.extend(candidate.servers(protocol, &listeners));
+            let found = candidate.servers(protocol, &listeners).into_iter();
+            self.servers.extend(found.filter(|(server, _)| !candidate.guarded.contains(server)));
             let Some((_, port)) = self.ipv6_servers().find(|it| it.0 == protocol) else { continue };
             let server = (candidate.address.addr(), port).into();
             let hop = reply_hop(sandbox, protocol, server, peer.address);
@@ -328,7 +352,8 @@ impl Findings {
             .collect();
         // An FTP server opens a port of its range for each transfer, too briefly for polling, and expects the client
         // of the control connection. The range therefore follows the lowest port.
-        let lowest = all.iter().find(|((protocol, _), _)| *protocol == Protocol::Tcp);
+        let is_control = |it: &Server| it.0 == Protocol::Tcp && !candidate.guarded.contains(it);
+        let lowest = all.iter().find(|(server, _)| is_control(server));
         if lowest.is_some_and(|(_, obstacle)| obstacle.is_none()) {
             for server in ranges {
                 all.entry(server).or_default();
@@ -388,6 +413,11 @@ impl Findings {
     }
 }
 
+/// The container's ports that a port or range leads to.
+fn targets(of: &Published) -> impl Iterator<Item = Server> {
+    (of.to..=u16::MAX).take(of.front.count.into()).map(|port| (of.front.protocol, port))
+}
+
 fn transport(protocol: Protocol) -> Transport {
     if protocol == Protocol::Udp { Transport::Udp } else { Transport::Tcp }
 }
@@ -404,7 +434,9 @@ mod tests {
             link: "gw0".parse().unwrap(),
             bridge: "nn-br".parse().unwrap(),
             address: "fd00::2/64".parse().unwrap(),
+            lacks_v6: false,
             ports: ports.iter().map(|it| it.parse().unwrap()).collect(),
+            guarded: BTreeSet::new(),
         }
     }
 
@@ -428,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_of_a_long_udp_range_stay_with_the_proxy() {
+    fn the_ports_of_a_long_unguarded_udp_range_stay_with_the_proxy() {
         let media = candidate(&["100-115:100-115/udp", "200-216:200-216/udp"]);
         let listeners = ["[::]:115", "[::]:216"].map(|it| it.parse().unwrap()).into();
         let expected = [((Protocol::Udp, 115), true), ((Protocol::Udp, 216), false)];

@@ -1,8 +1,9 @@
 //! Chooses the host's rules for the ports that Docker publishes, and passes them to the planner.
 //!
-//! `ipv6` selects the ports whose IPv6 clients can bypass Docker's proxy. This module also finds the containers that
-//! need rules to reach each other's ports while that proxy is off.
+//! `ipv6` selects the ports whose IPv6 clients can bypass Docker's proxy, and `guard` closes the others. This module also
+//! finds the containers that need rules to reach each other's ports while that proxy is off.
 
+mod guard;
 mod ipv6;
 
 use std::{
@@ -19,14 +20,14 @@ use netnode_kernel::{Sandboxes, docker_gateway, docker_lacks_proxy};
 use netnode_plan::{
     host::{
         firewall::HairpinPeers,
-        planner::{DockerGateway, DockerPortRules, Locals},
+        planner::{DockerGateway, DockerPortRules, Local, Locals},
     },
     records::NetworkId,
 };
 use tokio::time::{Instant, sleep_until};
 
 use self::ipv6::{Candidate, Selector};
-pub(crate) use self::ipv6::{Obstacle, Proxied, SMTP_PORTS};
+pub(crate) use self::ipv6::{Obstacle, Proxied};
 use super::Endpoints;
 use crate::{
     dataplane::planning::Command,
@@ -53,6 +54,8 @@ const FIND_PEERS: Fallback = Fallback::note(
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Containers {
     candidates: Vec<Candidate>,
+    /// The guarded ports of the containers that have no gateway link with IPv6.
+    unlinked: Vec<Proxied>,
     /// The sandboxes on each network on which a container has published ports.
     networks: BTreeMap<NetworkId, BTreeSet<String>>,
 }
@@ -79,6 +82,7 @@ async fn follow((endpoints, inventory): (Endpoints, Inventory)) -> Option<()> {
     let (mut containers, mut changed_at, mut due) = (Containers::default(), Instant::now(), None);
     loop {
         let locals = endpoints.planning.locals();
+        endpoints.update_guarded_ports(&locals, &inventory).await;
         let current = Containers::of(&locals, &inventory);
         if current != containers {
             (containers, changed_at, due) = (current.clone(), Instant::now(), Some(Instant::now()));
@@ -87,7 +91,8 @@ async fn follow((endpoints, inventory): (Endpoints, Inventory)) -> Option<()> {
             let sandboxes = endpoints.sandboxes();
             let (rules, proxied);
             (rules, proxied, observer) = tasks::blocking(move || {
-                let (direct, proxied) = observer.selector.select(&sandboxes, &current.candidates);
+                let (direct, proxied) =
+                    observer.selector.select(&sandboxes, &current.candidates, current.unlinked);
                 let hairpin = observer.hairpin_peers(&sandboxes, &current.networks);
                 (DockerPortRules { direct, hairpin }, proxied, observer)
             })
@@ -133,7 +138,13 @@ impl Containers {
         let (index, mut all, mut served) = (inventory.read(), Self::default(), BTreeSet::new());
         for (id, local) in locals.iter().filter(|(_, it)| it.handed_over && !it.is_waiting()) {
             let Some(key) = &local.key else { continue };
-            all.candidates.extend(Candidate::new(*id, local, index.ipv6_ports(key)));
+            // Another endpoint of the container may have the gateway link.
+            let has_link = |it: &Local| it.netns == local.netns && it.has_ipv6_exit();
+            if local.has_ipv6_exit() {
+                all.candidates.extend(Candidate::new(*id, local, index.ipv6_ports(key)));
+            } else if local.hides_ipv6_clients() && !locals.values().any(has_link) {
+                all.unlinked.extend(Proxied::without_link(local));
+            }
             all.networks.entry(local.network).or_default().insert(local.netns.clone());
             served.extend((!index.other_paths(key).0.is_empty()).then_some(local.network));
         }

@@ -142,13 +142,6 @@ fn a_renamed_key_is_a_difference_and_the_other_hosts_are_named() {
 }
 
 #[test]
-fn published_ports_on_an_ipv6_network_cause_a_warning_about_client_addresses() {
-    let mail = json!({ "mail": { "networks": { "default": null }, "ports": [{ "target": 25 }] } });
-    let warnings = |is_on| facts(&mail, json!({ "enable_ipv6": is_on })).plan().warnings;
-    assert!(warnings(false).is_empty() && warnings(true)[0].contains("IPv6 clients"));
-}
-
-#[test]
 fn the_steps_for_a_bridge_repeat_the_users_options_with_quotes() {
     let command = Files { file: vec!["my shop.yml".into()], ..Files::default() }.command();
     let docker = [("shop_default".into(), false)].into();

@@ -40,6 +40,9 @@ pub enum FilterFeature {
     /// The translation of IPv6 connections to Docker's ports.
     #[strum(to_string = "the addresses of IPv6 clients of Docker's ports")]
     DirectPorts,
+    /// The refusal of IPv6 connections that Docker's proxy would relay.
+    #[strum(to_string = "keeping IPv6 clients from Docker's proxy")]
+    ProxyGuard,
     /// The reply marks for source-based routing.
     #[strum(to_string = "replies through additional uplinks")]
     Uplinks,
@@ -78,6 +81,7 @@ impl FilterFeature {
             ("mesh", _) => Self::Mesh,
             ("localhost", _) => Self::Localhost,
             ("direct", _) => Self::DirectPorts,
+            ("proxy", _) => Self::ProxyGuard,
             ("uplink", _) => Self::Uplinks,
             ("balance" | "refuse", _) => Self::Balancing,
             ("away", _) => Self::Away,

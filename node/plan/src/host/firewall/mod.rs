@@ -174,6 +174,8 @@ pub struct HostFirewall {
     pub direct: BTreeMap<DirectPort, SocketAddrV6>,
     /// Whether `direct` is still unknown, as just after netnode starts. If so, the installed rules for it are kept.
     pub lacks_direct: bool,
+    /// The ports of Docker whose outside IPv6 clients are refused, unless the port is in `direct`.
+    pub guarded: BTreeSet<DirectPort>,
     /// The Docker containers that may reach each other's published ports without Docker's proxy.
     pub hairpin: HairpinPeers,
     /// Service ports that are not forwarded because a host process listens on them. Their existing UDP flows are
@@ -370,6 +372,7 @@ impl HostFirewall {
         !self.bridges.is_empty()
             || !self.own_links.is_empty()
             || !self.published.is_empty()
+            || !self.guarded.is_empty()
             || self.mesh.is_some()
     }
 
@@ -398,6 +401,7 @@ impl HostFirewall {
             private,
             direct,
             lacks_direct,
+            guarded,
             hairpin,
             yielded,
             localhost_via,
@@ -432,6 +436,7 @@ impl HostFirewall {
         }
         self.direct.extend(direct);
         self.lacks_direct |= lacks_direct;
+        self.guarded.extend(guarded);
         self.hairpin.extend(hairpin);
         self.yielded.extend(yielded);
         self.localhost_via = self.localhost_via.or(localhost_via);

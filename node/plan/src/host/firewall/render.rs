@@ -105,6 +105,7 @@ impl HostFirewall {
         let mut tables = self.sandbox.tables(Some(self), links);
         tables.extend(isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table)));
         super::direct::render(&self.direct, &mut tables);
+        super::direct::render_guard(&self.guarded, &mut tables);
         if let Some(access) = &self.host_access {
             access.render(self, &mut tables);
         }

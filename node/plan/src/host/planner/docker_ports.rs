@@ -28,12 +28,13 @@ impl Planner {
     /// Adds the rules for Docker's published ports. A port is removed in the same plan as its endpoint, so that it never
     /// leads to the next container with that address.
     pub(super) fn plan_docker_ports(&self, plan: &mut Plan) {
+        let guarded = self.locals.values().flat_map(|local| &local.guarded_ports);
+        let guarded = guarded.flat_map(|it| DirectPort::all_of(&it.front)).collect();
+        let mut firewall = HostFirewall { guarded, ..HostFirewall::default() };
         let Some(DockerPortRules { direct, hairpin }) = &self.docker_ports else {
             // After a restart of netnode, don't send clients to Docker's proxy while the containers are being examined.
-            if self.locals.values().any(Local::has_ipv6_exit) {
-                let firewall = HostFirewall { lacks_direct: true, ..HostFirewall::default() };
-                Arc::make_mut(&mut plan.desired).add_host_firewall(firewall);
-            }
+            firewall.lacks_direct = self.locals.values().any(Local::has_ipv6_exit);
+            Arc::make_mut(&mut plan.desired).add_host_firewall(firewall);
             return;
         };
         let has_address = |(id, to): &(EndpointId, SocketAddrV6)| {
@@ -43,8 +44,8 @@ impl Planner {
             })
         };
         let direct = direct.iter().filter(|(_, server)| has_address(server));
-        let direct = direct.map(|(port, (_, to))| (*port, *to)).collect();
-        let firewall = HostFirewall { direct, hairpin: hairpin.clone(), ..HostFirewall::default() };
+        firewall.direct = direct.map(|(port, (_, to))| (*port, *to)).collect();
+        firewall.hairpin.clone_from(hairpin);
         Arc::make_mut(&mut plan.desired).add_host_firewall(firewall);
     }
 }

@@ -98,6 +98,9 @@ pub struct Local {
     /// release attached the endpoint, so that an upgrade doesn't change a running container.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub has_redirects: bool,
+    /// The ports that Docker publishes for the container, and whose outside IPv6 clients must not reach Docker's proxy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guarded_ports: Vec<Published>,
     /// The resolvers for the sandbox's external names. If the list is empty, the host's resolvers are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dns_servers: Vec<IpAddr>,
@@ -247,6 +250,7 @@ impl Local {
             docker_ports: DockerPorts::default(),
             exit_mtu: None,
             has_redirects: false,
+            guarded_ports: Vec::new(),
             dns_servers: Vec::new(),
             device_resolver: None,
         }
@@ -301,6 +305,11 @@ impl Local {
     /// Whether the endpoint's gateway link gives its container the IPv6 that Docker's gateway lacks.
     pub fn has_ipv6_exit(&self) -> bool {
         self.egress_link.as_ref().is_some_and(|link| link.exit == Exit::Ipv6)
+    }
+
+    /// Whether Docker's proxy would hide the addresses of the container's IPv6 clients, although the container has IPv6.
+    pub fn hides_ipv6_clients(&self) -> bool {
+        self.has_ipv6_exit() || !self.guarded_ports.is_empty()
     }
 
     /// The endpoint's own network, and the gateway network if it has a link there.

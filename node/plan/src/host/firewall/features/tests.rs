@@ -69,6 +69,7 @@ fn firewall(version: u8) -> HostFirewall {
     let direct = DirectPort { address: None, protocol: Protocol::Tcp, port };
     HostFirewall {
         sandbox,
+        guarded: [direct].into(),
         direct: [(direct, "[fd00::2]:80".parse().unwrap())].into(),
         host_access: Some(Arc::new(HostAccess {
             containers,
