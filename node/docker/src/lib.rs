@@ -24,6 +24,7 @@
 //! | --- | --- | --- |
 //! | `Registry` | pending subnets, and registering Docker's networks in the cluster | one allocation or registration at a time |
 //! | `HandOvers` | the tasks that report an interface's sandbox after `Join` | its list of tasks |
+//! | `HostsFiles` | correcting a container's own entry in `/etc/hosts` | its list of endpoints |
 //! | `Policies` | applying a container's network policy before the container starts | the labels from Compose files |
 //! | `Services` | finding and creating services | one choice of virtual addresses at a time |
 //! | `Holders` | keeping a service with data on one host | one decision about this host's rows at a time |
@@ -74,7 +75,7 @@ use netnode_runtime::{state_dir::StateEntry, timers::until_ok};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use containers::{access::Policies, hand_over::HandOvers};
+use containers::{access::Policies, hand_over::HandOvers, hosts_file::HostsFiles};
 pub use containers::{
     events::FORGOTTEN_AFTER,
     failed_restarts::failed_restarts,
@@ -114,6 +115,8 @@ use socket::PluginSocket;
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The driver name to use if the socket path has no file name.
 const DEFAULT_DRIVER: &str = "netnode";
+/// The request for an endpoint's details, which follows `Join`.
+const ENDPOINT_INFO: &str = "NetworkDriver.EndpointOperInfo";
 
 /// The plugin's paths, timing and shared state.
 #[derive(Clone, Debug)]
@@ -174,6 +177,11 @@ pub async fn run(config: Config) -> Infallible {
             if method == "Plugin.Activate" {
                 plugin.env.engine.record_activation();
             }
+            if method == ENDPOINT_INFO
+                && let Ok(protocol::EndpointRequest { endpoint_id }) = read(&body)
+            {
+                plugin.hosts_files.correct(&keys::endpoint_key(&endpoint_id)).await;
+            }
             if let Some(answer) = static_response(&method) {
                 return Ok(answer);
             }
@@ -232,7 +240,7 @@ fn static_response(method: &str) -> Option<Value> {
         "IpamDriver.GetDefaultAddressSpaces" => {
             json!({ "LocalDefaultAddressSpace": "netnode", "GlobalDefaultAddressSpace": "netnode-global" })
         }
-        "NetworkDriver.EndpointOperInfo" => json!({ "Value": {} }),
+        ENDPOINT_INFO => json!({ "Value": {} }),
         // These calls need no action: Docker publishes ports itself, and node discovery applies only to swarm.
         "NetworkDriver.ProgramExternalConnectivity"
         | "NetworkDriver.RevokeExternalConnectivity"
@@ -247,6 +255,7 @@ struct Plugin {
     env: Arc<Env>,
     registry: Registry,
     hand_overs: HandOvers,
+    hosts_files: HostsFiles,
     policies: Policies,
     services: Services,
     holders: Holders,
@@ -261,6 +270,7 @@ impl Plugin {
             env: Arc::new(Env::new(config.clone())),
             registry: Registry::default(),
             hand_overs: HandOvers::default(),
+            hosts_files: HostsFiles::default(),
             policies: Policies::default(),
             services: Services::default(),
             holders: Holders::new(),

@@ -9,6 +9,7 @@ mod exposure;
 pub(crate) mod failed_restarts;
 mod gateway;
 pub(crate) mod hand_over;
+pub(crate) mod hosts_file;
 pub(crate) mod lookup;
 pub(crate) mod placed;
 pub(crate) mod projects;

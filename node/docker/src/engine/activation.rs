@@ -58,6 +58,12 @@ fn is_socket_activated(socket: &Path) -> bool {
     files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&link)))
 }
 
+/// The `dockerd` process in our own network namespace, which excludes Docker-in-Docker and rootless engines.
+pub(super) fn own_dockerd() -> Option<u32> {
+    let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
+    dockerd_pids().into_iter().find(|pid| namespace(&pid.to_string()) == namespace("self"))
+}
+
 /// The process IDs of all engines.
 pub(super) fn dockerd_pids() -> BTreeSet<u32> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();

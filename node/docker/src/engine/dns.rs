@@ -4,7 +4,7 @@ use std::{fs, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::activation::dockerd_pids;
+use super::activation::own_dockerd;
 
 pub(crate) const DEFAULT_CONFIG_FILE: &str = "/etc/docker/daemon.json";
 /// The first major version of Docker that queries all resolvers in the host's `resolv.conf` from the host's network
@@ -29,10 +29,7 @@ impl DnsSettings {
     /// Reads the settings of the engine that runs in this network namespace.
     pub(super) fn of_engine(version: &str) -> Self {
         let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
-        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
-        // Pick the `dockerd` process in our own network namespace, to skip Docker-in-Docker and rootless engines.
-        let pid =
-            dockerd_pids().into_iter().find(|pid| namespace(&pid.to_string()) == namespace("self"));
+        let pid = own_dockerd();
         let command = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
         let root = pid.map_or_default(|pid| format!("/proc/{pid}/root"));
         let read = |path: &str| fs::read(format!("{root}{path}")).ok();

@@ -4,6 +4,7 @@
 mod activation;
 mod defaults;
 mod dns;
+mod folders;
 mod objects;
 
 use std::{
@@ -86,6 +87,8 @@ pub(crate) struct Engine {
     last_disconnect: LastDisconnect,
     /// The running engine's DNS settings, once they have been read.
     dns: Mutex<Option<DnsSettings>>,
+    /// The folder that contains the containers' folders, once it has been found.
+    containers: Mutex<Option<PathBuf>>,
 }
 
 impl Engine {

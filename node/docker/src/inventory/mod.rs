@@ -275,6 +275,10 @@ impl Index {
         self.containers.get(id).map(|it| it.prefers_project)
     }
 
+    pub(crate) fn container_id(&self, key: &str) -> Option<String> {
+        self.by_endpoint.get(key).cloned()
+    }
+
     fn container_of(&self, key: &str) -> Option<&Arc<LocalContainer>> {
         self.containers.get(self.by_endpoint.get(key)?)
     }
