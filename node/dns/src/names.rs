@@ -13,6 +13,8 @@ pub use netnode_values::{Family, Verdict};
 pub enum Certainty {
     /// netnode's answer from its own tables is used without consulting the container engine's resolver.
     Final,
+    /// The container is starting, and the tables of one of its networks are still missing, so every query has to wait.
+    Joining,
     /// The container engine's API is expected to report the container's networks shortly, so wait for that before
     /// answering.
     Pending,

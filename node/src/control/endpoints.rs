@@ -119,8 +119,11 @@ pub(super) async fn change(
     JsonBody(wanted): JsonBody<ChangeEndpoint>,
 ) -> Result<Json<Endpoint>, ApiError> {
     let wanted = parse_changes(wanted)?;
-    let before =
-        control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?.local;
+    let endpoints::Endpoint { id, local: before, .. } =
+        control.with_host_hint(&endpoint, control.endpoints.lookup(&endpoint)).await?;
+    if let Some(container) = &wanted.prepare {
+        control.dns.expect_endpoint(id, container).await;
+    }
     if let Some(Some(service)) = &wanted.service {
         check_service(&control, service, before.network)?;
     }

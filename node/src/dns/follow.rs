@@ -153,6 +153,8 @@ impl UpdateTask {
                 }
             }
             .map_err(|_| Stopped)?;
+            let synced = self.store.synced();
+            self.store.arrivals.update(&self.last.locals, &self.local_state, &synced.borrow());
         }
     }
 

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `access` | applies egress rules to queries |
+//! | `arrivals` | makes a starting container's first queries wait for its server |
 //! | `askers` | the sandboxes that use a name that several projects share |
 //! | `docker` | lookups for Docker containers, which may also be on Docker's own networks |
 //! | `follow` | the task that applies changes to rows, networks and sandboxes |
@@ -20,6 +21,7 @@
 //! [`netnode_plan::host::dns`] resolves names; `netnode_dns` parses and builds packets.
 
 mod access;
+mod arrivals;
 mod askers;
 mod docker;
 mod follow;
@@ -49,6 +51,7 @@ use tokio::{
 
 use crate::{
     cluster::StartError,
+    dataplane::planning::EndpointsSnapshot,
     endpoints::Endpoints,
     networks::Networks,
     runtime::{handover::Claim, tasks},
@@ -119,6 +122,7 @@ pub(crate) struct Dns {
     store: Arc<NameStore>,
     forwarder: Forwarder,
     sandboxes: Sandboxes,
+    local_state: watch::Receiver<Arc<EndpointsSnapshot>>,
     statuses: watch::Receiver<ServerStatuses>,
     stop: mpsc::Sender<oneshot::Sender<()>>,
 }
@@ -168,7 +172,8 @@ impl Dns {
         // Exit the daemon if this task panics, instead of restarting the task. It applies changes incrementally, so a
         // restarted task would miss the rest of the interrupted update.
         tasks::exit_on_panic("the DNS driver", update_task.run());
-        Ok(Self { settings, store, forwarder, sandboxes: endpoints.sandboxes(), statuses, stop })
+        let (sandboxes, local_state) = (endpoints.sandboxes(), endpoints.watch());
+        Ok(Self { settings, store, forwarder, sandboxes, local_state, statuses, stop })
     }
 
     /// Generates the contents of a sandbox's `resolv.conf`.

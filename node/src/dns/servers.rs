@@ -32,6 +32,7 @@ use tokio::{
 
 use super::{
     ServerStatuses, Settings,
+    arrivals::EarlySockets,
     lookups::SandboxObserver,
     store::{NameStore, SandboxNames},
     worker::Worker,
@@ -49,7 +50,7 @@ use crate::{
 
 /// How long a new server waits for its networks to sync before it answers. This is half of a client's
 /// timeout.
-const SYNC_TIMEOUT: Duration = Duration::from_millis(2_500);
+pub(super) const SYNC_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Number of retries while port 53 is still redirected to sockets that are being closed.
 const REDIRECT_RETRIES: usize = 10;
 /// Delay between attempts to redirect port 53, which is roughly the time needed to close the old sockets.
@@ -261,7 +262,7 @@ impl Servers {
                 Ok(None) => self.update_guard(&path).await,
                 Ok(Some(pending)) => {
                     let saved = self.saved.remove(&fd_store_name(pending.namespace.id()));
-                    openings.push(pending.open(at, saved));
+                    openings.push(pending.open(at, saved, self.store.arrivals.sockets(&path)));
                 }
                 Err(error) => {
                     self.release(&path, at).await;
@@ -432,9 +433,13 @@ impl PendingServer {
         self,
         at: SocketAddr,
         saved: Option<Vec<OwnedFd>>,
+        early: Option<Arc<EarlySockets>>,
     ) -> (Self, io::Result<OpenedSockets>) {
         let netns = Arc::clone(&self.namespace);
-        let opened = spawn_blocking(move || open(&netns, at, &fd_store_name(netns.id()), saved));
+        let opened = spawn_blocking(move || {
+            let saved = early.and_then(|it| it.take()).or(saved);
+            open(&netns, at, &fd_store_name(netns.id()), saved)
+        });
         (self, opened.await.map_err(io::Error::other).flatten())
     }
 }
@@ -453,12 +458,12 @@ pub(super) fn socket_opener(netns: Arc<Namespace>, access: watch::Receiver<Acces
 }
 
 /// The name of a sandbox's sockets in the service manager's descriptor store.
-fn fd_store_name(namespace: NamespaceId) -> String {
+pub(super) fn fd_store_name(namespace: NamespaceId) -> String {
     format!("{}{:x}", dns_sockets::PREFIX, namespace.seed())
 }
 
 /// Reuses inherited sockets, or opens new sockets and stores them with the service manager.
-fn open(
+pub(super) fn open(
     netns: &Namespace,
     at: SocketAddr,
     name: &str,

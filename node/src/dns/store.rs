@@ -34,6 +34,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{
     Settings,
     access::Policies,
+    arrivals::Arrivals,
     askers::Askers,
     docker::{self, Container, DescribedContainer},
     podman,
@@ -101,6 +102,7 @@ pub(super) struct NameStore {
     /// The networks whose tables are in sync.
     synced: watch::Sender<BTreeSet<NetworkId>>,
     inventory: Inventory,
+    pub(super) arrivals: Arrivals,
     pub(super) policies: Policies,
     pub(super) lookups: Arc<super::Lookups>,
     pub(super) askers: Askers,
@@ -145,6 +147,12 @@ impl NameStore {
         let (data, index) = (self.read(), self.inventory.read());
         let described = data.containers.get(path).and_then(|it| it.find_description(&index));
         described.is_some_and(|it| it.resolver.sees_copy())
+    }
+
+    /// Whether Docker has reported that a sandbox's container is running.
+    pub(super) fn is_described(&self, path: &str) -> bool {
+        let (data, index) = (self.read(), self.inventory.read());
+        data.containers.get(path).is_some_and(|it| it.find_description(&index).is_some())
     }
 
     pub(super) fn has_podman_containers(&self) -> bool {
@@ -546,6 +554,9 @@ impl Names for SandboxNames {
     fn certainty(&self) -> Certainty {
         if self.is_final.load(Ordering::Relaxed) {
             return Certainty::Final;
+        }
+        if self.store.arrivals.is_waiting(&self.path) {
+            return Certainty::Joining;
         }
         let data = self.store.read();
         let Some(container) = data.containers.get(&self.path) else { return Certainty::Final };

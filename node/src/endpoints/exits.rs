@@ -153,7 +153,9 @@ async fn open(path: &str) -> Option<Namespace> {
     tasks::blocking(move || open_sandbox(&path).ok().filter(|it| !it.is_hosts())).await
 }
 
+/// netnode's own DNS sockets may already be open at the same address. Unlike Docker's, they share one port for UDP and TCP.
 fn has_engine_resolver(sandbox: &Namespace) -> bool {
-    let servers = listeners_in(sandbox, Protocol::Udp);
-    servers.is_ok_and(|all| all.iter().any(|at| at.ip() == ENGINE_RESOLVER.ip()))
+    let [udp, tcp] =
+        [Protocol::Udp, Protocol::Tcp].map(|it| listeners_in(sandbox, it).unwrap_or_default());
+    udp.difference(&tcp).any(|at| at.ip() == ENGINE_RESOLVER.ip())
 }

@@ -1,12 +1,19 @@
 //! Interfaces that a container runtime moves into the sandbox and sets up itself, as Docker does.
 
-use std::path::Path;
+use std::{
+    net::{IpAddr, UdpSocket},
+    path::Path,
+};
 
-use netnode_api::endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState};
+use netdb_tests::{dns::question, wait::WAIT_TIMEOUT};
+use netnode_api::{
+    endpoints::{AttachEndpoint, ChangeEndpoint, Endpoint, EndpointState, PrepareContainer},
+    networks::CreateNetwork,
+};
 
 use crate::{
     daemon::{Daemon, addresses, cluster, until},
-    lab::{Lab, by_hand, links},
+    lab::{Lab, by_hand, inside, links},
     ping::answers,
 };
 
@@ -42,6 +49,55 @@ fn change(daemon: &Daemon, netns: &Path, name: &str) -> Endpoint {
         ..ChangeEndpoint::default()
     };
     daemon.ask(daemon.client.change_endpoint(KEY, &wanted)).unwrap()
+}
+
+fn prepare(daemon: &Daemon, endpoint: &Endpoint, container: PrepareContainer) {
+    let wanted = ChangeEndpoint { prepare: Some(container), ..ChangeEndpoint::default() };
+    daemon.ask(daemon.client.change_endpoint(&endpoint.id, &wanted)).unwrap();
+}
+
+/// Sends one query, which is never repeated.
+fn send_query(sandbox: &Path, name: &str) -> UdpSocket {
+    let socket = inside(sandbox, || UdpSocket::bind("127.0.0.1:0").unwrap());
+    socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    socket.connect("127.0.0.11:53").unwrap();
+    socket.send(&question(1, name)).unwrap();
+    socket
+}
+
+fn assert_answer(socket: &UdpSocket, server: &Endpoint) {
+    let mut response = [0; 512];
+    let length = socket.recv(&mut response).expect("the query has waited");
+    let IpAddr::V4(address) = addresses(server)[0] else { panic!("IPv4 comes first") };
+    assert!(response[..length].ends_with(&address.octets()), "{:?}", &response[..length]);
+}
+
+#[test]
+fn a_starting_containers_first_query_waits_for_all_of_its_networks() {
+    let test = "a_starting_containers_first_query_waits_for_all_of_its_networks";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let (daemons, sandbox) = (cluster(&lab, 1), lab.namespace("client"));
+    let daemon = &daemons[0];
+    let back = CreateNetwork { name: "back".into(), ..CreateNetwork::default() };
+    daemon.ask(daemon.client.create_network(&back)).unwrap();
+    let server = daemon.attach("back", "db", &lab.namespace("db"));
+    let netns = sandbox.to_str().unwrap().to_owned();
+    let endpoints = ["web", "back"].map(|network| {
+        let (network, name, host) = (network.into(), "client".into(), "host".into());
+        let wanted =
+            AttachEndpoint { network, name, netns: host, hand_over: true, ..Default::default() };
+        let endpoint = daemon.ask(daemon.client.attach_endpoint(&wanted)).unwrap();
+        prepare(daemon, &endpoint, PrepareContainer { netns: netns.clone(), ..Default::default() });
+        endpoint
+    });
+    let query = send_query(&sandbox, "db");
+    for endpoint in endpoints {
+        let interface = &endpoint.interface;
+        by_hand(&lab.hosts[0].namespace, &format!("ip link set dev {interface} netns {netns} up"));
+        let moved = ChangeEndpoint { netns: Some(netns.clone()), ..ChangeEndpoint::default() };
+        daemon.ask(daemon.client.change_endpoint(&endpoint.id, &moved)).unwrap();
+    }
+    assert_answer(&query, &server);
 }
 
 #[test]

@@ -164,7 +164,8 @@ impl Client {
         let has_engine = self.engine.as_ref().is_some_and(|engine| engine.may_answer());
         // Check whether the container's networks are known before looking up the name. In the opposite order, the
         // container engine could report the networks in between, and an outdated answer would be treated as final.
-        let is_final = !has_engine || self.names.certainty() == Certainty::Final;
+        let certainty = if has_engine { self.names.certainty() } else { Certainty::Final };
+        let is_final = certainty == Certainty::Final;
         let (asked, mut tables) = match local::answer(self.names.as_ref(), query, via, scratch, out)
         {
             Outcome::Denied(asked) if has_engine => (asked, TableResult::Denial(out.clone())),
@@ -184,8 +185,8 @@ impl Client {
             Outcome::Forward(asked) => (asked, TableResult::External),
         };
         let is_external = matches!(tables, TableResult::External);
-        if !self.is_open() {
-            // The sandbox has egress rules, or its rules are not known yet, so repeat the lookup later. The name may
+        if !self.is_open() || certainty == Certainty::Joining {
+            // The sandbox has egress rules, or its rules or networks are not known yet, so repeat the lookup later. The name may
             // turn out to be a cluster name once the container engine has reported the container's networks.
             tables = TableResult::Provisional;
         } else if !has_engine
@@ -222,7 +223,10 @@ impl Client {
             TableResult::Denial(denial) => Some(denial),
             TableResult::Provisional => {
                 Box::pin(self.wait_for_rules(&permit)).await;
-                if let Some(answer) = Box::pin(self.engine_override((&message, via), &permit)).await
+                let is_external = Box::pin(self.wait_for_networks((&message, via), &permit)).await;
+                if !is_external
+                    && let Some(answer) =
+                        Box::pin(self.engine_override((&message, via), &permit)).await
                 {
                     return answer;
                 }

@@ -21,8 +21,8 @@ use crate::{
     wire::{Via, text},
 };
 
-/// The longest wait for the container engine's API to report a container's networks, and the polling interval during
-/// that wait.
+/// How long a name that the tables resolve waits for the container engine's API to report a container's networks, and
+/// the polling interval during that wait.
 const DESCRIPTION_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(2);
 /// The longest wait for the engine's resolver. It answers for its own names at once, but forwards other names to an
@@ -61,17 +61,47 @@ pub(super) fn to_forwarded_query(query: &[u8], via: Via) -> Option<ForwardedQuer
 }
 
 impl Client {
-    /// Waits briefly for the container engine's API to report the container's networks. If it doesn't, queries the
-    /// engine's resolver, and returns that answer if it takes precedence over the tables.
+    /// Waits until the container's networks are known. Only a query that would fail waits for longer than
+    /// [`DESCRIPTION_TIMEOUT`], because many programs exit if their first lookup fails. Returns `true` as soon as the name
+    /// turns out to be one for the engine's resolver, which needs no details about the container.
+    pub(super) async fn wait_for_networks(
+        &self,
+        (query, via): (&[u8], Via),
+        permit: &Permit,
+    ) -> bool {
+        let (start, mut scratch) = (Instant::now(), Scratch::default());
+        while Instant::now() + OWN_RECORD_TIMEOUT < permit.deadline() {
+            let certainty = self.names.certainty();
+            if certainty == Certainty::Final {
+                break;
+            }
+            if certainty != Certainty::Joining {
+                let mut out = Vec::new();
+                let is_resolved =
+                    match local::answer(&*self.names, query, via, &mut scratch, &mut out) {
+                        Outcome::Forward(_) if self.is_open() => return true,
+                        Outcome::Answered => Message::from_vec(&out)
+                            .is_ok_and(|it| it.metadata.response_code == ResponseCode::NoError),
+                        _ => false,
+                    };
+                if certainty != Certainty::Pending
+                    || (is_resolved && start.elapsed() >= DESCRIPTION_TIMEOUT)
+                {
+                    break;
+                }
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        false
+    }
+
+    /// If the container's networks are still unknown, queries the engine's resolver, and returns that answer if it takes
+    /// precedence over the tables.
     pub(super) async fn engine_override(
         &self,
         query: (&[u8], Via),
         permit: &Permit,
     ) -> Option<Vec<u8>> {
-        let deadline = Instant::now() + DESCRIPTION_TIMEOUT;
-        while self.names.certainty() == Certainty::Pending && Instant::now() < deadline {
-            sleep(CHECK_INTERVAL).await;
-        }
         if self.names.certainty() == Certainty::Final || !self.is_open() {
             return None;
         }

@@ -15,12 +15,17 @@ use hickory_proto::op::OpCode;
 use super::*;
 use crate::{Forwarder, Settings};
 
-/// A mock of netnode's name tables that resolves every name to 10.0.0.1. Addresses outside 10.0.0.0/8 count as the
+/// A mock of netnode's name tables that resolves every name to 10.0.0.1, but `late` only once they are final. Addresses outside 10.0.0.0/8 count as the
 /// container engine's own networks.
 struct Tables(Mutex<Certainty>);
 
 impl Names for Tables {
-    fn addresses(&self, _: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
+    fn addresses(&self, name: &str, family: Family, out: &mut Vec<IpAddr>) -> Verdict {
+        match (name, self.certainty()) {
+            ("late", Certainty::Joining) => return Verdict::NotOurs,
+            ("late", Certainty::Pending) => return Verdict::Unsure,
+            _ => {}
+        }
         out.push(if family == Family::V4 { "10.0.0.1" } else { "fd00::1" }.parse().unwrap());
         Verdict::Found
     }
@@ -115,6 +120,19 @@ async fn query_waits_for_docker_to_report_the_containers_networks_without_asking
         *tables.0.lock().unwrap() = Certainty::Final;
     };
     let (answer, ()) = tokio::join!(resolve(&client, "redis", "A"), describe);
+    assert_eq!((answer.as_str(), count.load(Ordering::SeqCst)), ("10.0.0.1", 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_that_would_fail_waits_for_all_networks_and_for_a_slow_engine() {
+    let (client, tables, count) = sandbox(Certainty::Joining);
+    let start = async {
+        for next in [Certainty::Pending, Certainty::Final] {
+            sleep(DESCRIPTION_TIMEOUT * 2).await;
+            *tables.0.lock().unwrap() = next;
+        }
+    };
+    let (answer, ()) = tokio::join!(resolve(&client, "late", "A"), start);
     assert_eq!((answer.as_str(), count.load(Ordering::SeqCst)), ("10.0.0.1", 0));
 }
 
