@@ -201,6 +201,10 @@ pub struct PrepareContainer {
     /// each as `[ADDRESS:]HOSTPORT:PORT[/PROTOCOL]`. netnode forwards these clients to the container, or refuses them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub guarded_ports: Vec<String>,
+    /// If the namespace doesn't exist yet, folders in one of which the runtime opens a file after it has created the
+    /// namespace, and before it starts the process. That open waits until netnode receives the container's DNS queries.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<String>,
 }
 
 /// An endpoint, which is a container's attachment to a network.

@@ -9,12 +9,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
     os::fd::OwnedFd,
+    path::PathBuf,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
-use netnode_api::endpoints::PrepareContainer;
-use netnode_kernel::{ENGINE_RESOLVER, Namespace, Sandboxes, open_sandbox};
+use netnode_api::{doctor::Cause, endpoints::PrepareContainer};
+use netnode_kernel::{ENGINE_RESOLVER, Namespace, OpenGate, Sandboxes, open_sandbox};
 use netnode_plan::{
     host::{
         links::HOST,
@@ -31,15 +32,25 @@ use super::{
 };
 use crate::{
     dataplane::planning::EndpointsSnapshot,
-    runtime::{dns_sockets, tasks},
+    runtime::{dns_sockets, fallbacks::Fallback, tasks},
 };
 
 /// The time that a runtime has to move an interface into its sandbox. Afterwards, queries no longer wait for it.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The sandboxes into which a runtime is about to move interfaces, by path.
+const PAUSE_RUNTIME: Fallback = Fallback::note(
+    Cause::Container,
+    "make Docker wait for a starting container's DNS server",
+    "a container's first DNS queries can fail on a busy host. Upgrade to Docker 28 or newer",
+);
+
+/// The sandboxes into which a runtime is about to move interfaces.
 #[derive(Debug, Default)]
-pub(super) struct Arrivals(Mutex<BTreeMap<String, Arrival>>);
+pub(super) struct Arrivals {
+    by_path: Mutex<BTreeMap<String, Arrival>>,
+    /// Pauses a runtime that creates the namespace only after its last request.
+    gate: OpenGate,
+}
 
 #[derive(Debug)]
 struct Arrival {
@@ -74,18 +85,25 @@ impl Dns {
         }
         let (sockets, sandboxes) = (self.store.arrivals.add(&path, id), self.sandboxes.clone());
         let open = move || sockets.open(&path, |it| has_server(it, &sandboxes, &locals));
-        tasks::blocking(open).await;
+        let folders = Vec::from_iter(container.folders.iter().map(PathBuf::from));
+        let gate = self.store.arrivals.gate.clone();
+        tasks::blocking(move || {
+            if !open() && !folders.is_empty() {
+                PAUSE_RUNTIME.check(gate.add(folders, open));
+            }
+        })
+        .await;
     }
 }
 
 impl Arrivals {
     /// Whether a sandbox's queries have to wait for one of its endpoints.
     pub(super) fn is_waiting(&self, path: &str) -> bool {
-        lock(&self.0).contains_key(path)
+        lock(&self.by_path).contains_key(path)
     }
 
     pub(super) fn sockets(&self, path: &str) -> Option<Arc<EarlySockets>> {
-        lock(&self.0).get(path).map(|it| Arc::clone(&it.sockets))
+        lock(&self.by_path).get(path).map(|it| Arc::clone(&it.sockets))
     }
 
     /// Stops waiting for the endpoints that are ready, gone or overdue. The servers know the endpoints in `served`.
@@ -95,7 +113,7 @@ impl Arrivals {
         state: &watch::Receiver<Arc<EndpointsSnapshot>>,
         synced: &BTreeSet<NetworkId>,
     ) {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.by_path);
         // Read the snapshot under the lock, so that it contains every endpoint that has been added.
         let (state, now) = (state.borrow().clone(), Instant::now());
         let is_awaited = |id: &EndpointId, until: &mut Instant| {
@@ -116,7 +134,7 @@ impl Arrivals {
     }
 
     fn add(&self, path: &str, id: EndpointId) -> Arc<EarlySockets> {
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.by_path);
         let new = || Arrival { endpoints: BTreeMap::new(), sockets: Arc::default() };
         let arrival = all.entry(path.to_owned()).or_insert_with(new);
         arrival.endpoints.insert(id, Instant::now() + ARRIVAL_TIMEOUT);

@@ -1,7 +1,9 @@
 //! Interfaces that a container runtime moves into the sandbox and sets up itself, as Docker does.
 
 use std::{
+    fs,
     net::{IpAddr, UdpSocket},
+    os::unix::fs::symlink,
     path::Path,
 };
 
@@ -97,6 +99,27 @@ fn a_starting_containers_first_query_waits_for_all_of_its_networks() {
         let moved = ChangeEndpoint { netns: Some(netns.clone()), ..ChangeEndpoint::default() };
         daemon.ask(daemon.client.change_endpoint(&endpoint.id, &moved)).unwrap();
     }
+    assert_answer(&query, &server);
+}
+
+#[test]
+fn a_runtime_that_creates_the_namespace_late_waits_until_queries_are_queued() {
+    let test = "a_runtime_that_creates_the_namespace_late_waits_until_queries_are_queued";
+    let Some(lab) = Lab::new(test, 1) else { return };
+    let (daemons, folder) = (cluster(&lab, 1), tempfile::tempdir().unwrap());
+    let (daemon, sandbox) = (&daemons[0], lab.namespace("client"));
+    let server = daemon.attach("web", "db", &lab.namespace("db"));
+    let (endpoint, late) = (waiting(daemon), sandbox.with_file_name("late"));
+    let (netns, folders) =
+        (late.to_str().unwrap().into(), vec![folder.path().to_str().unwrap().into()]);
+    prepare(daemon, &endpoint, PrepareContainer { netns, folders, ..Default::default() });
+    // Docker also opens the container's files before the namespace exists.
+    fs::write(folder.path().join("hosts"), "").unwrap();
+    symlink(&sandbox, &late).unwrap();
+    fs::write(folder.path().join("resolv.conf"), "").unwrap();
+    let query = send_query(&sandbox, "db");
+    take(&lab.hosts[0].namespace, &endpoint, &sandbox);
+    change(daemon, &late, "client");
     assert_answer(&query, &server);
 }
 

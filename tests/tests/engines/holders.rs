@@ -88,7 +88,6 @@ async fn a_second_database_is_refused_until_the_volume_is_gone_or_its_host_is_pr
     wait_network(a, "shop_default", true).await;
     run(a, "ON=a docker compose up -d --scale db=2 db && docker rm -f shop-db-2").await;
     wait_reached(b, "db", "a").await;
-    // Before Docker 28, a container's first query can precede netnode's redirect.
     let ask = "for n in $(seq 20); do wget -qO- http://db/ 2>/dev/null && break; sleep 0.5; done";
     let one_off = format!("docker compose --progress quiet run --rm -T db sh -c '{ask}'");
     assert_eq!(run(b, &one_off).await, "a");

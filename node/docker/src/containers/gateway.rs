@@ -26,7 +26,9 @@ pub(crate) async fn prepare(
     }
     let guards_all = container.map(|it| guards_all_ports(env, it.name(), &it.labels));
     let guarded = env.inventory.read().guarded_bindings(ports, guards_all);
+    let folders = env.engine.container_folders(container.map(|it| it.id.as_str())).await;
     let prepare = PrepareContainer {
+        folders: folders.iter().filter_map(|it| Some(it.to_str()?.to_owned())).collect(),
         guarded_ports: guarded.iter().map(ToString::to_string).collect(),
         netns: netns.to_owned(),
         // If the lookup fails, assume that the container publishes no ports, so that it can still start. If it does

@@ -154,7 +154,6 @@ fn compose_file(services: &[Service]) -> String {
     for Service { name, script, .. } in services {
         let definition = json!({
             "image": "app",
-            // Before Docker 28, a container's first queries can miss the names on other hosts, which makes nginx exit.
             "restart": "always",
             // These are glibc's defaults, which the hosts' `resolv.conf` shortens.
             "dns_opt": ["timeout:5", "attempts:2"],
