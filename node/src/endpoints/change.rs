@@ -71,16 +71,8 @@ impl Endpoints {
         self.gate.wait_open().await.map_err(AttachError::from)?;
         let id = self.resolve(text)?;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
-        if let Some(container) = wanted.prepare.take() {
-            let guarded = mem::take(&mut wanted.guarded_ports);
-            let is_guarded = self.guard_new_ports(id, &container, guarded).await?;
-            wanted.netns = wanted.netns.or(self.prepare_container(id, container).await?);
-            if is_guarded {
-                self.planning.wait_reconciled().await;
-            }
-            if wanted == Changes::default() {
-                return Ok(self.get(id).ok_or_else(unknown)?);
-            }
+        if self.prepare(id, &mut wanted).await? && wanted == Changes::default() {
+            return Ok(self.get(id).ok_or_else(unknown)?);
         }
         // The plugin reports Docker's ports whenever it inspects a container.
         let is_known = |it: &mut DockerPorts| {
@@ -133,6 +125,18 @@ impl Endpoints {
             self.confirm_enforcement(id, &local).await.map_err(AttachError::from)?;
         }
         Ok(self.get(id).ok_or_else(unknown)?)
+    }
+
+    /// Takes the preparation of a starting container out of `wanted`, and applies it. Returns whether there was one.
+    async fn prepare(&self, id: EndpointId, wanted: &mut Changes) -> Result<bool, AttachError> {
+        let Some(container) = wanted.prepare.take() else { return Ok(false) };
+        let guarded = mem::take(&mut wanted.guarded_ports);
+        let is_guarded = self.guard_new_ports(id, &container, guarded).await?;
+        wanted.netns = wanted.netns.take().or(self.prepare_container(id, container).await?);
+        if is_guarded {
+            self.planning.wait_reconciled().await;
+        }
+        Ok(true)
     }
 
     /// Updates the health or state of the local backend that `text` identifies (see [`Self::resolve`]). The

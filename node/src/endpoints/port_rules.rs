@@ -188,7 +188,9 @@ impl Inputs {
         // Forget a port that the rules open anyway, so that undoing its adoption closes it. Docker may still report a
         // default that limits the port, unless it has answered.
         if docker.as_ref().is_none_or(|it| matches!(it.default_bind, BindAnswer::Read(_))) {
-            content.inherited.retain(|it| !is_adopted(it, &rules, services));
+            // A container doesn't adopt a port, because an updater or `down` removes it.
+            let named = PortRules { with_containers: BTreeSet::new(), ..rules.clone() };
+            content.inherited.retain(|it| !is_adopted(it, &named, services));
         }
         rules.inherited.clone_from(&content.inherited);
         rules

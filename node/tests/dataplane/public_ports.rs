@@ -91,6 +91,10 @@ fn a_host_without_a_backend_opens_a_port_on_public_addresses_only_if_it_is_named
 
     let on =
         |hosts: &str| UpdateService { publish_on: Some(hosts.into()), ..UpdateService::default() };
+    for (wrong, remedy) in [("n0", "Write `host=n0`"), ("host=n9", "no host is named n9")] {
+        update(&site, &on(wrong));
+        until("doctor names the mistake", || notes(&site).contains(remedy));
+    }
     update(&site, &on("edge, host=n0"));
     until_open(&site, &PUBLIC, 8080);
     let flow = Flow::to(site.outside(), "192.0.2.1:8080".parse().unwrap());

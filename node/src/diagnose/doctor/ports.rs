@@ -3,10 +3,10 @@
 use netnode_api::doctor::{Cause, Finding};
 use netnode_plan::{
     host::{planner::PortLimit, publish::Published},
-    records::PublishedPort,
+    records::{PublishedPort, ServiceRecord},
 };
 
-use super::warning;
+use super::{Inputs, fault, warning};
 use crate::{
     dataplane::planning::ports::used_ports,
     diagnose::{Context, list, port_limits},
@@ -73,4 +73,32 @@ pub(super) fn limited_ports(endpoints: &Endpoints) -> Vec<Finding> {
         notes.push(warning(Cause::Port, what));
     }
     notes
+}
+
+/// Reports the services whose `publish_on` is meant to name a host, and doesn't.
+pub(super) fn misnamed_hosts(inputs: &Inputs<'_>) -> Vec<Finding> {
+    let Inputs { context, members, info, .. } = inputs;
+    let (shown, services) = (context.endpoints.watch().borrow().clone(), context.services.all());
+    let is_member = |name: &str| {
+        members.iter().any(|it| it.name.as_ref().is_some_and(|it| it.as_str() == name))
+    };
+    let mistake = |entry: &str| match entry.split_once('=').map(|it| (it.0.trim(), it.1.trim())) {
+        Some(("host", name)) if !is_member(name) => {
+            Some(format!("no host is named {name}. Correct the name"))
+        }
+        None if entry == info.node.name.as_str() => {
+            Some(format!("{entry} is read as a label, which this host lacks. Write `host={entry}`"))
+        }
+        _ => None,
+    };
+    let describe = |record: &ServiceRecord| {
+        let is_elsewhere = record.ports.iter().any(|it| shown.mesh.elsewhere.contains(it));
+        let hosts = record.publish_on.as_ref().filter(|_| is_elsewhere)?;
+        let why = hosts.split(',').map(str::trim).find_map(mistake)?;
+        Some(fault(
+            Cause::Port,
+            format!("service {} is to be published on `{hosts}`, but {why}", record.name),
+        ))
+    };
+    services.with_ports().filter_map(|(_, listed)| describe(&listed.record)).collect()
 }

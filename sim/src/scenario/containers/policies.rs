@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use netnode_plan::{
-    access::{self, Connection, Rules, Zone},
+    access::{self, Connection, Zone},
     host::{links::HOST, planner::Local},
     records::{PolicyLabels, Protocol},
 };
@@ -69,11 +69,13 @@ pub(super) fn accepts(
     };
     let decide = || {
         let Daemon { catalog, locals, .. } = hosts.daemons.get(server.host)?;
-        let mut rules = endpoint.workload(catalog);
+        let rules = endpoint.workload(catalog);
         let Some(client) = hosts.workloads.iter().find(|it| it.spot() == *from) else {
             // Published ports belong to the container, so the rules of all its endpoints apply.
-            let all = locals.values().filter(|local| local.netns == server.sandbox);
-            rules.ingress = Rules::parse(all.filter_map(|local| local.policy.allow.as_deref()));
+            let mut rules = access::Workload::default();
+            for local in locals.values().filter(|local| local.netns == server.sandbox) {
+                rules.add_rules_of(&local.workload(catalog));
+            }
             let address = source(&daemon::underlay_addresses(from.host))?;
             return Some(rules.allows(Connection::Published(address), SERVER_PORT));
         };
