@@ -23,7 +23,10 @@ fn a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived(
     let Some(lab) = Lab::new(test, 2) else { return };
     // The hosts don't notice the short partition, and don't compare their rows soon after it.
     let slow = ["NETNODE_PROBE_PERIOD", "NETNODE_COMPARE_INTERVAL", "NETNODE_COMPARE_INTERVAL_MAX"];
-    let daemons = members_with(&lab, &[slow.map(|name| (name, "1m")); 2]);
+    let [probes, compare, compare_max] = slow.map(|name| (name, "1m"));
+    // Each retry doubles the time until a frame is given up. Seven take 128 round trips, which are slow on a busy machine.
+    let settings = ["7", "5"].map(|it| [probes, compare, compare_max, ("NETNODE_MAX_RETRIES", it)]);
+    let daemons = members_with(&lab, &settings);
     let [here, there] = &daemons[..] else { panic!("two hosts") };
     here.create("overlay", "web", false);
     until_known(&daemons, "web");
@@ -33,9 +36,10 @@ fn a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived(
     there.attach("web", "one", &sandbox);
     there.ask(there.client.remove_endpoint("one")).unwrap();
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    let lost = there.counter("netnode_frames_lost_total");
     there.attach("web", "one", &sandbox);
     until("the host has given up sending the row", || {
-        there.counter("netnode_frames_lost_total") > 0
+        there.counter("netnode_frames_lost_total") > lost
     });
     here.ask(here.client.remove_endpoint("other")).unwrap();
     by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 up");

@@ -18,10 +18,7 @@ const MAX_ENTRANCES: usize = 128;
 
 /// The ports and the Traefik rules through which every host leads to a container with these labels.
 pub(super) fn entrances(labels: &Labels) -> BTreeSet<String> {
-    let (ports, _) =
-        ports::parse(&ports::mark_addresses(labels.get(PUBLISH_LABEL).map_or("", String::as_str)));
-    let ports: Vec<_> =
-        ports.into_iter().filter(|it| it.bind().is_none_or(|at| at.is_unspecified())).collect();
+    let (ports, _) = ports::parse(labels.get(PUBLISH_LABEL).map_or("", String::as_str));
     let ports = ports.iter().filter(|it| it.mode() != Some(PublishMode::Host));
     let ports = ports.map(|it| format!("{}/{}", it.published, it.protocol));
     // Rules can be long, and the row only needs to compare them.
