@@ -2,9 +2,12 @@
 
 use std::{
     io::ErrorKind,
+    net::UdpSocket,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use netdb_tests::namespaces::inside;
 use netnode_api::{
     endpoints::{AttachEndpoint, ChangeEndpoint, DockerPorts, Endpoint, EndpointState},
     policies::EndpointPolicy,
@@ -87,6 +90,15 @@ fn is_rejected(from: &Path, to: &str) -> bool {
 
 fn flow(from: &Path, to: &str) -> Flow {
     Flow::to(from, to.parse().unwrap())
+}
+
+/// Whether any server answers a broadcast to port 8080.
+fn broadcast_answers(from: &Path) -> bool {
+    let socket = inside(from, || UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    socket.set_broadcast(true).unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+    socket.send_to(b"?", "192.0.2.255:8080").unwrap();
+    socket.recv(&mut [0; 64]).is_ok()
 }
 
 /// Connects a sandbox to Docker's gateway bridge, in the same order as Docker.
@@ -270,6 +282,7 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
     let clients = clients.map(|(from, to)| flow(from, to));
     let answered = || clients.each_ref().map(|it| it.poll().is_ok());
     until("all clients reach the proxy", || answered() == [true; 3]);
+    until("the proxy receives a broadcast", || broadcast_answers(&outside));
     change(&site, &endpoint, &report(false));
     until("the port is closed before the container starts", || answered() == [false; 3]);
 
@@ -289,8 +302,10 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
         call(&host, own).unwrap();
     }
     assert_eq!(answered(), [false; 3]);
+    assert!(!broadcast_answers(&outside));
     until("the denial names the container's port", || {
-        drop(clients[0].poll());
+        // Only new connections are recorded.
+        drop(flow(&outside, "192.0.2.1:8080").poll());
         run(&site, 0, "policy denied", 0, &[]).contains("192.0.2.2\tjob\t80/udp")
     });
     for (rules, expected) in

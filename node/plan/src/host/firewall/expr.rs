@@ -319,5 +319,7 @@ pub mod status {
 pub(super) const RTN_UNICAST: u32 = 1;
 /// The route type of an address of this host.
 pub(super) const RTN_LOCAL: u32 = 2;
+/// The route types whose packets reach the sockets of this host: local, broadcast, anycast and multicast.
+pub(super) const RTN_DELIVERED: [u32; 4] = [RTN_LOCAL, 3, 4, 5];
 /// The padded length of an interface name in rules and sets (`IFNAMSIZ`).
 pub const LINK_NAME: usize = 16;

@@ -24,10 +24,11 @@ use crate::{
     access::{Ports, Source},
     host::{
         firewall::{
-            Bind, Ct, Hook, HostFirewall, Kind, Meta, Rule, Table, Verdict,
+            Bind, Ct, Expr, Hook, HostFirewall, Kind, Meta, Rule, Table, Verdict,
             access_rules::match_ports,
+            expr::RTN_DELIVERED,
             mesh::match_direction,
-            render::{chain, ct_has, match_link, match_local_destination, rule, set_name},
+            render::{FIRST, chain, ct_has, equals, match_link, rule, set_name},
             state, status,
         },
         links::LOOPBACK,
@@ -64,8 +65,12 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
         let to_host = match_destination(of, &set_name(HOST_SET, of));
         [reply.clone(), ct_has(Ct::Status, status::DNAT), to_host].concat()
     });
-    let request = [request, match_local_destination()].concat();
-    add("access-requests", (Hook::Prerouting, BEFORE_NAT), Meta::InLink, &[request]);
+    // The proxy also receives broadcast and multicast.
+    let requests = RTN_DELIVERED.map(|kind| {
+        [request.clone(), vec![Expr::DestinationType(FIRST), equals(kind.to_ne_bytes().into())]]
+            .concat()
+    });
+    add("access-requests", (Hook::Prerouting, BEFORE_NAT), Meta::InLink, &requests);
     add("access-proxy-replies", (Hook::Output, PRIORITY), Meta::OutLink, &[reply]);
     add("access-nat-replies", (Hook::Forward, PRIORITY), Meta::OutLink, &translated);
 }
