@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use netnode_api::compose::Projects;
 use serde::{Deserialize, Serialize};
 
 use crate::labels::{
@@ -29,15 +30,23 @@ pub(crate) enum History {
 pub(crate) struct PastServices(BTreeMap<String, (u64, History)>);
 
 impl PastServices {
+    /// The `present` services, and those of the projects for which the user has run `netdbctl compose` on this host.
+    pub(crate) fn before_upgrade(present: &BTreeSet<String>, projects: &Projects) -> Self {
+        let own = projects.participants.iter().filter(|it| it.is_self).map(|it| &it.record);
+        let own =
+            own.flat_map(|it| it.services.keys().map(|service| compose_key(&it.project, service)));
+        Self(own.chain(present.clone()).map(|key| (key, (0, History::BeforeUpgrade))).collect())
+    }
+
     pub(crate) fn history(&self, name: &str, labels: &Labels) -> History {
         self.0.get(&service_key(name, labels)).map_or(History::New, |(_, history)| *history)
     }
 
     /// Adds the `present` services that are missing, and forgets those that can't return or exceed the limit.
-    pub(crate) fn update(&mut self, present: &BTreeSet<String>, history: History) {
+    pub(crate) fn update(&mut self, present: &BTreeSet<String>) {
         let next = self.0.values().map(|(order, _)| order.saturating_add(1)).max().unwrap_or(0);
         for service in present {
-            self.0.entry(service.clone()).or_insert((next, history));
+            self.0.entry(service.clone()).or_insert((next, History::Known));
         }
         self.0.retain(|service, _| present.contains(service) || !is_generated(service));
         let removed = self.0.iter().filter(|(service, _)| !present.contains(*service));
@@ -52,14 +61,20 @@ impl PastServices {
 /// The name that a container shares with its successors.
 pub(crate) fn service_key(name: &str, labels: &Labels) -> String {
     if let Some((project, service)) = compose_project(labels).zip(compose_service(labels)) {
-        return format!("{project}/{service}");
+        return compose_key(project, service);
     }
     let label = labels.get(SERVICE_LABEL).filter(|it| !it.is_empty());
     label.map_or(name.trim_start_matches('/'), String::as_str).to_owned()
 }
 
+fn compose_key(project: &str, service: &str) -> String {
+    format!("{project}/{service}")
+}
+
 #[cfg(test)]
 mod tests {
+    use netnode_api::compose::{OnHost, Participation};
+
     use super::*;
 
     fn names(all: &[&str]) -> BTreeSet<String> {
@@ -68,11 +83,10 @@ mod tests {
 
     #[test]
     fn a_service_is_remembered_without_its_container_unless_docker_chose_its_name() {
-        let mut past = PastServices::default();
-        past.update(&names(&["old"]), History::BeforeUpgrade);
-        past.update(&names(&["old", "web", "focused_turing"]), History::Known);
+        let mut past = PastServices::before_upgrade(&names(&["old"]), &Projects::default());
+        past.update(&names(&["old", "web", "focused_turing"]));
         assert_eq!(past.history("/focused_turing", &Labels::new()), History::Known);
-        past.update(&names(&[]), History::Known);
+        past.update(&names(&[]));
         assert_eq!(
             ["/old", "web", "focused_turing", "db"].map(|it| past.history(it, &Labels::new())),
             [History::BeforeUpgrade, History::Known, History::New, History::New]
@@ -80,14 +94,29 @@ mod tests {
     }
 
     #[test]
+    fn a_project_of_netdbctl_compose_that_is_down_at_the_upgrade_is_not_new() {
+        let services = [("db".into(), String::new())].into();
+        let record = Participation { project: "shop".into(), services, ..Participation::default() };
+        for is_self in [true, false] {
+            let participants =
+                vec![OnHost { is_self, record: record.clone(), ..OnHost::default() }];
+            let past = PastServices::before_upgrade(
+                &names(&[]),
+                &Projects { participants, ..Projects::default() },
+            );
+            assert_eq!(past.0.contains_key("shop/db"), is_self);
+        }
+    }
+
+    #[test]
     fn the_limit_forgets_the_earliest_service_without_a_container() {
         let mut past = PastServices::default();
-        past.update(&names(&["running"]), History::Known);
-        past.update(&names(&["running", "first"]), History::Known);
+        past.update(&names(&["running"]));
+        past.update(&names(&["running", "first"]));
         let many = (0..MAX_REMOVED_SERVICES).map(|it| format!("job{it}"));
-        past.update(&many.chain(["running".into()]).collect(), History::Known);
+        past.update(&many.chain(["running".into()]).collect());
         assert_eq!(past.history("first", &Labels::new()), History::Known);
-        past.update(&names(&["running"]), History::Known);
+        past.update(&names(&["running"]));
         assert_eq!(
             ["running", "first", "job0"].map(|it| past.history(it, &Labels::new())),
             [History::Known, History::New, History::Known]

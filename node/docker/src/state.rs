@@ -8,7 +8,10 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use netnode_api::{compose::InstanceKey, values::Driver};
+use netnode_api::{
+    compose::{InstanceKey, Projects},
+    values::Driver,
+};
 use netnode_lifecycle::{
     ids::DockerId,
     stored::{Role, StoredNetwork, StoredNetworks},
@@ -155,19 +158,25 @@ impl State {
         stored.services.is_none() || name.is_some_and(|it| stored.old_networks.contains(it))
     }
 
-    /// Records the services of `containers`, which must be all containers of this host.
-    pub(crate) fn record_services(&self, containers: &[ContainerSummary]) {
+    /// Records the services of `containers`, which must be all containers of this host. The record starts with the first
+    /// call that has `projects`, whose services count as from before the upgrade even if they are down.
+    pub(crate) fn record_services(
+        &self,
+        containers: &[ContainerSummary],
+        projects: Option<&Projects>,
+    ) {
         let ran =
             containers.iter().filter(|it| !it.is_new() && self.uses_any(&it.network_settings));
         let present = ran.map(|it| service_key(it.name(), &it.labels)).collect();
-        let saved = self.change(|all| {
-            let history = all.services.as_ref().map_or(History::BeforeUpgrade, |_| History::Known);
-            if history == History::BeforeUpgrade {
+        let saved = self.change(|all| match (&mut all.services, projects) {
+            (Some(past), _) => past.update(&present),
+            (None, Some(projects)) => {
+                all.services = Some(PastServices::before_upgrade(&present, projects));
                 let known = all.docker.networks.values();
                 let old = known.filter(|it| it.settings.subnets.iter().all(|it| it.contains(':')));
                 all.old_networks = old.filter_map(|it| Some(it.name()?.to_owned())).collect();
             }
-            all.services.get_or_insert_default().update(&present, history);
+            (None, None) => {}
         });
         if let Err(error) = saved {
             tracing::warn!(%error, "failed to record the services that have run on this host");

@@ -12,6 +12,8 @@ use crate::{
     ids::{ClusterId, HostId},
 };
 
+/// The protocol version of release 0.5.0.
+pub const PROTOCOL_0_5: u8 = 6;
 /// The cluster table of [`Claim`]s. The key is `NETWORK/NODE`, and the value is the network's Docker configuration on
 /// that node.
 pub const CLAIMS_TABLE: &str = "docker-networks";

@@ -16,7 +16,7 @@ impl Holders {
 
     async fn record_inherited(&self, env: &Env) -> Result<()> {
         let (containers, projects) = (env.engine.containers().await?, env.node.projects().await?);
-        env.state.record_services(&containers);
+        env.state.record_services(&containers, Some(&projects));
         let known = env.state.snapshot().inherited;
         let is_first_upgrade = known.is_none();
         let own = &env.local_node().await?.id;
