@@ -25,10 +25,12 @@ pub(crate) fn describe(limit: &PortLimit) -> String {
 /// The steps that change the port's addresses, as sentences without the final full stop.
 pub(crate) fn remedy(limit: &PortLimit) -> String {
     let PortLimit { service, port, reach, is_inherited } = limit;
-    let own = PublishedPort { bind: Some([0; 4].into()), ..*port };
     let mode = if port.mode == PublishMode::Host { "@host" } else { "" };
-    let address =
-        format!("give the port its own address, as in `netnode.publish: bind={own}{mode}`");
+    let [v4, v6] = [IpAddr::from([0; 4]), IpAddr::from([0; 16])]
+        .map(|at| PublishedPort { bind: Some(at), ..*port });
+    let address = format!(
+        "give the port its own addresses on all hosts, as in `netnode.publish: bind={v4}{mode}, bind={v6}{mode}`"
+    );
     let setting = format!(
         "add {service} to this host's setting `public_services`, and run `netdbctl reload`"
     );

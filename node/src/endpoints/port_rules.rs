@@ -12,6 +12,7 @@ use std::{
 use netdb::Name;
 use netnode_api::doctor::Cause;
 use netnode_docker::{BindAnswer, Inventory, PortFacts, listed_as};
+use netnode_lifecycle::cluster::PROTOCOL_0_5;
 use netnode_plan::{
     host::{
         mesh,
@@ -34,6 +35,11 @@ use crate::{
     settings::Settings,
 };
 
+const LOAD: Fallback = Fallback::note(
+    Cause::Port,
+    "read which ports an upgrade had kept open",
+    "any such port is now closed on public addresses. To open it, add its service to the setting `public_services`",
+);
 const STORE: Fallback = Fallback::note(
     Cause::Disk,
     "save the addresses on which published ports are open",
@@ -73,18 +79,20 @@ struct Inputs {
 
 impl PortRuleSource {
     /// `has_run` says whether a daemon has used the state directory before. If that daemon left no file, it was release
-    /// 0.5.0 or earlier.
+    /// 0.5.0 or earlier, unless the cluster's `protocol` is newer. A lost file must not open any port.
     pub(super) fn load(
         (settings, host_name): (&Settings, String),
         services: watch::Receiver<Arc<Services>>,
-        has_run: bool,
+        (has_run, protocol): (bool, u8),
     ) -> Self {
         let file = StateFile::new(&settings.state_dir, StateEntry::ServicePorts, Recovery::Rebuild);
-        let is_upgrade = has_run && !file.exists();
+        let is_upgrade = has_run && !file.exists() && protocol <= PROTOCOL_0_5;
         let mut content: Content = file.load_or_default();
         let saved = Mutex::new(file.exists().then(|| content.clone()));
         if is_upgrade {
             content.inherited = open_before_upgrade(&services.borrow(), settings);
+        } else if has_run && !file.exists() {
+            LOAD.fail(format!("{} is missing or damaged", StateEntry::ServicePorts.name()));
         }
         let inputs = Mutex::new(Inputs {
             of_settings: PortRules { host_name, ..PortRules::default() },

@@ -61,7 +61,8 @@ impl Endpoints {
         let state_dir = &settings.state_dir;
         let host = (settings, db.info().await?.node.name.to_string());
         let has_run = state_dir.join(StateEntry::Endpoints).exists();
-        let port_rules = PortRuleSource::load(host, networks.tables().services.clone(), has_run);
+        let past = (has_run, db.versions().await?.agreed);
+        let port_rules = PortRuleSource::load(host, networks.tables().services.clone(), past);
         let store = Store::new(state_dir, settings.address_rest);
         store.create_if_missing();
         let (locals, quarantined) =

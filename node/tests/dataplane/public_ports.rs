@@ -7,6 +7,8 @@ use netnode_api::{
     services::{CreateService, SelectPorts, UpdateService},
     why::{OUTSIDE, WhyRequest},
 };
+use netnode_plan::records::Protocol;
+use serde_json::{Value, json};
 
 use crate::{
     daemon::until,
@@ -115,9 +117,20 @@ fn an_upgrade_keeps_ports_open_until_they_are_restricted() {
     let Some(mut site) = site("an_upgrade_keeps_ports_open_until_they_are_restricted") else {
         return;
     };
-    // Release 0.5.0 doesn't write this file.
+    let file = site.daemons[0].state("service-ports.json");
+    let mut content: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
     site.daemons[0].kill();
-    fs::remove_file(site.daemons[0].state("service-ports.json")).unwrap();
+    fs::remove_file(&file).unwrap();
+    site.daemons[0].start();
+    until("the port is planned", || notes(&site).contains("only on private addresses"));
+    assert!(notes(&site).contains("missing or damaged") && is_refused(&site, "192.0.2.1:8080"));
+
+    // The lane `upgrade` shows that an upgrade from the real release keeps the ports open.
+    let inherited = [Protocol::Tcp, Protocol::Udp]
+        .map(|it| json!({ "service": "api", "protocol": it, "port": 8080, "count": 1 }));
+    content["inherited"] = json!(inherited);
+    site.daemons[0].kill();
+    fs::write(&file, content.to_string()).unwrap();
     site.daemons[0].start();
     until_open(&site, &PUBLIC, 8080);
     let publish = vec!["8081:80".parse().unwrap()];

@@ -35,8 +35,11 @@ async fn a_stopped_container_opens_a_public_address_and_the_default_bind_address
     b.start_docker(&[]).await.unwrap();
     a.shell("docker network create -d netnode --ipam-driver null shop").await.unwrap();
     crate::docker::wait_network(b, "shop", true).await;
-    let flags =
-        ["--network=shop", "-l=netnode.service=web", "-l=netnode.publish=8080:80, 0.0.0.0:8081:80"];
+    let flags = [
+        "--network=shop",
+        "-l=netnode.service=web",
+        "-l=netnode.publish=8080:80, bind=0.0.0.0:8081:80",
+    ];
     a.container("web-a", &flags, &SERVE).await.unwrap();
     wait_port(own, "127.0.0.1:8080", true).await;
     wait_port(outside, "192.0.2.2:8080", false).await;

@@ -27,8 +27,7 @@ use crate::{
     },
     notes::{Note, record_attempt},
     services::{
-        backends::join_services, endpoint::ContainerEndpoint, holders::CopyNames,
-        publish::accept_addresses, shared_names,
+        backends::join_services, endpoint::ContainerEndpoint, holders::CopyNames, shared_names,
     },
 };
 
@@ -63,8 +62,7 @@ impl Plugin {
         }
         let name = container.name.trim_start_matches('/');
         let mut notes = label_notes(name, labels);
-        if let Some(mut spec) = env.state.host_projects().service_spec(name, labels) {
-            accept_addresses(env, &mut spec, name, labels);
+        if let Some(spec) = env.state.host_projects().service_spec(name, labels) {
             let joined = self.update_services(&container, &spec, &mut endpoints, (health, pending));
             synced = joined.await.and(synced);
             notes.extend(duplicate_port_warning(&spec.publish, &docker_ports(&container)));

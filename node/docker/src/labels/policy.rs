@@ -142,8 +142,12 @@ mod tests {
     #[test]
     fn a_project_name_beyond_the_limit_is_reported_and_keeps_the_rules() {
         for len in [MAX_NAME_LEN, MAX_NAME_LEN + 1] {
-            let labels =
-                [(COMPOSE_PROJECT.into(), "a".repeat(len)), (ALLOW_LABEL.into(), "web".into())];
+            let one_off = ("com.docker.compose.oneoff".into(), "False".into());
+            let labels = [
+                (COMPOSE_PROJECT.into(), "a".repeat(len)),
+                one_off,
+                (ALLOW_LABEL.into(), "web".into()),
+            ];
             let LabelPolicy { policy, mistakes } =
                 LabelPolicy::new(&labels.into(), &BTreeSet::new(), |_| None);
             assert_eq!([policy.project.is_some(), mistakes.is_empty()], [len <= MAX_NAME_LEN; 2]);

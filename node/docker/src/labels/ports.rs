@@ -1,7 +1,7 @@
 //! Parses the `netnode.publish` label, and stores it in a service's labels. This module does no I/O.
 //!
 //! Release 0.5.0 ignored an entry with an address, but stored it. Such an entry must not open a port after the upgrade,
-//! so [`parse`] accepts an address only after `bind=`. [`mark_addresses`] adds that prefix for newer services.
+//! so [`parse`] accepts an address only after `bind=`.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -18,7 +18,7 @@ use crate::{
     notes::Note,
 };
 
-const SYNTAX_HINT: &str = "expected [ADDRESS:]PORT:PORT[/udp][@host], such as 8080:80";
+const SYNTAX_HINT: &str = "expected [bind=ADDRESS:]PORT:PORT[/udp][@host], such as 8080:80";
 const BIND_PREFIX: &str = "bind=";
 /// The maximum number of labels of a service, of which each port range takes one.
 const MAX_SERVICE_LABELS: usize = 64;
@@ -59,20 +59,9 @@ fn port(text: &str) -> Result<PublishedPort, String> {
     match (&port.bind, &address, marked) {
         _ if !is_supported(&port) => Err(SYNTAX_HINT.to_owned()),
         (None, _, None) | (_, Some(_), Some(_)) => Ok(PublishedPort { bind: address, ..port }),
-        (_, Some(_), None) => Err(format!(
-            "release 0.5.0 ignored an entry with an address, so it stays closed. To open the port, write {BIND_PREFIX}{text}"
-        )),
+        (_, Some(_), None) => Err(format!("an address needs a prefix; write {BIND_PREFIX}{text}")),
         _ => Err(SYNTAX_HINT.to_owned()),
     }
-}
-
-/// Makes [`parse`] accept the entries that have an address.
-pub(crate) fn mark_addresses(label: &str) -> String {
-    let mark = |entry: &str| {
-        let marked = format!("{BIND_PREFIX}{}", entry.trim());
-        if port(&marked).is_ok() { marked } else { entry.to_owned() }
-    };
-    Vec::from_iter(label.split(',').map(mark)).join(",")
 }
 
 /// Whether the plugin can publish the port for a service.
@@ -108,9 +97,6 @@ pub(crate) fn check_limits(
         other_labels += service.labels.keys().filter(|it| !it.starts_with(PUBLISH_LABEL)).count();
     }
     let exceeds = |why: String| Err(format!("the label {PUBLISH_LABEL} exceeds a limit: {why}"));
-    if let Some(count) = label.split(',').filter_map(range_size).find(|it| *it > MAX_RANGE) {
-        return exceeds(RangeError::Count(count).to_string());
-    }
     if all.len() > MAX_PORTS {
         return exceeds(format!(
             "the service would have {} ports or ranges (maximum {MAX_PORTS})",
@@ -127,6 +113,14 @@ pub(crate) fn check_limits(
         (PortRange { first: it.published, count: it.count.unwrap_or(1) }, it.target)
     };
     PortRange::check_all(all.iter().map(range)).or_else(|error| exceeds(error.to_string()))
+}
+
+/// Checks the length of each range. For a service that has run before, [`parse`] skips a range that is too long.
+pub(crate) fn check_ranges(label: &str) -> Result<(), String> {
+    let long = label.split(',').filter_map(range_size).find(|it| *it > MAX_RANGE);
+    long.map_or(Ok(()), |count| {
+        Err(format!("the label {PUBLISH_LABEL} exceeds a limit: {}", RangeError::Count(count)))
+    })
 }
 
 /// The number of container ports in an entry, even if the entry is invalid otherwise.
@@ -319,7 +313,8 @@ mod tests {
             told(&format!("80{}", " ".repeat(4095)), None, None)
                 .contains("4097 bytes (maximum 4096)")
         );
-        assert!(told("80, 1-16385/udp", None, None).contains("1 to 16384 ports"));
+        assert!(check_ranges("80, 1-16385/udp").unwrap_err().contains("1 to 16384 ports"));
+        assert_eq!(check_limits(("80, 1-16385/udp", None), None), Ok(()));
         assert!(
             told("1-1000:2-1001, 2000-2024:3000-3024", None, None).contains("1025 (maximum 1024)")
         );
@@ -333,10 +328,10 @@ mod tests {
         let (ports, wrong) = parse(label);
         assert_eq!((ports.len(), wrong.len()), (1, 3));
         assert!(wrong[0].ends_with("write bind=0.0.0.0:8080:80"), "{wrong:?}");
-        let marked = mark_addresses(label);
+        let marked =
+            "bind=0.0.0.0:8080:80, bind=[2001:DB8:0::1]:53:53/udp@host, 443, bind=eth0:81:80";
         let binds: Vec<_> =
-            parse(&marked).0.into_iter().map(|it| it.bind.unwrap_or_default()).collect();
+            parse(marked).0.into_iter().map(|it| it.bind.unwrap_or_default()).collect();
         assert_eq!(binds, ["0.0.0.0", "2001:db8::1", ""]);
-        assert_eq!(mark_addresses(&marked), marked);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     error::{Result, with_hint},
     history::History,
     labels::{
-        names::{Labels, ServiceSpec, service_spec},
+        names::{ServiceSpec, service_spec},
         ports,
     },
     notes::{Note, record_attempt},
@@ -116,34 +116,30 @@ impl Publisher {
 /// Refuses to start a new service whose labels exceed a limit.
 pub(crate) fn admit(env: &Env, container: &ContainerSummary) -> Result<()> {
     let (name, labels) = (container.name(), &container.labels);
-    let Some(mut spec) = service_spec(name, labels).filter(|it| !it.publish.is_empty()) else {
+    let Some(spec) = service_spec(name, labels).filter(|it| !it.publish.is_empty()) else {
         return Ok(());
     };
     if !container.is_new() || env.state.history(name, labels) != History::New {
         return Ok(());
     }
-    accept_addresses(env, &mut spec, name, labels);
-    ports::check_limits(spec.publish_labels(), None).map_err(|why| {
-        format!(
-            "the ports of container {name} can't be published, because {why}. Shorten the label"
-        )
-        .into()
-    })
+    ports::check_ranges(&spec.publish)
+        .and_then(|()| ports::check_limits(spec.publish_labels(), None))
+        .map_err(|why| {
+            format!(
+                "the ports of container {name} can't be published, because {why}. Shorten the label"
+            )
+            .into()
+        })
 }
 
 /// Returns a fault if a container's labels are not applied to its service.
 pub(crate) fn limit_note(service: &Service, spec: &ServiceSpec) -> Option<Note> {
     let why = ports::check_limits(spec.publish_labels(), Some(service)).err()?;
+    let state =
+        if service.ports.is_empty() { "has no published ports" } else { "keeps its earlier ports" };
     Some(Note::fault(format!(
-        "the service keeps its earlier ports, because {why}. Shorten the label, and recreate the container"
+        "the service {state}, because {why}. Shorten the label, and recreate the container"
     )))
-}
-
-/// Lets a container's label name addresses as in `ports:`, unless the service ran under a release that ignored them.
-pub(crate) fn accept_addresses(env: &Env, spec: &mut ServiceSpec, name: &str, labels: &Labels) {
-    if env.state.history(name, labels) != History::BeforeUpgrade {
-        spec.publish = ports::mark_addresses(&spec.publish);
-    }
 }
 
 /// Tells the daemon the default bind address of the engine that has just connected.

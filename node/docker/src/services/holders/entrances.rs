@@ -19,7 +19,8 @@ const MAX_ENTRANCES: usize = 128;
 /// The ports and the Traefik rules through which every host leads to a container with these labels.
 pub(super) fn entrances(labels: &Labels) -> BTreeSet<String> {
     let (ports, _) = ports::parse(labels.get(PUBLISH_LABEL).map_or("", String::as_str));
-    let ports = ports.iter().filter(|it| it.mode() != Some(PublishMode::Host));
+    let ports = ports.iter().filter(|it| it.bind().is_none_or(|at| at.is_unspecified()));
+    let ports = ports.filter(|it| it.mode() != Some(PublishMode::Host));
     let ports = ports.map(|it| format!("{}/{}", it.published, it.protocol));
     // Rules can be long, and the row only needs to compare them.
     let rules = served_rules(labels).into_iter().map(|it| format!("{:016x}", hash(&it)));
