@@ -45,7 +45,8 @@ impl PastServices {
     /// Adds the `present` services that are missing, and forgets those that can't return or exceed the limit.
     pub(crate) fn update(&mut self, present: &BTreeSet<String>) {
         let next = self.0.values().map(|(order, _)| order.saturating_add(1)).max().unwrap_or(0);
-        for service in present {
+        // A container whose name Docker chose has no successor.
+        for service in present.iter().filter(|it| !is_generated(it)) {
             self.0.entry(service.clone()).or_insert((next, History::Known));
         }
         self.0.retain(|service, _| present.contains(service) || !is_generated(service));
@@ -83,12 +84,16 @@ mod tests {
 
     #[test]
     fn a_service_is_remembered_without_its_container_unless_docker_chose_its_name() {
-        let mut past = PastServices::before_upgrade(&names(&["old"]), &Projects::default());
-        past.update(&names(&["old", "web", "focused_turing"]));
-        assert_eq!(past.history("/focused_turing", &Labels::new()), History::Known);
+        let mut past =
+            PastServices::before_upgrade(&names(&["old", "zen_bohr"]), &Projects::default());
+        past.update(&names(&["old", "zen_bohr", "web", "focused_turing"]));
+        assert_eq!(
+            ["/focused_turing", "zen_bohr"].map(|it| past.history(it, &Labels::new())),
+            [History::New, History::BeforeUpgrade]
+        );
         past.update(&names(&[]));
         assert_eq!(
-            ["/old", "web", "focused_turing", "db"].map(|it| past.history(it, &Labels::new())),
+            ["/old", "web", "zen_bohr", "db"].map(|it| past.history(it, &Labels::new())),
             [History::BeforeUpgrade, History::Known, History::New, History::New]
         );
     }
