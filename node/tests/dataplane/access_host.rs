@@ -1,6 +1,7 @@
 //! Policies in the host's namespace: egress, the clients of published ports, and Docker's gateway bridge.
 
 use std::{
+    fs,
     io::ErrorKind,
     net::UdpSocket,
     path::{Path, PathBuf},
@@ -313,6 +314,17 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
     {
         relabel(&site, &endpoint, allow(rules));
         until(rules, || answered() == expected);
+    }
+
+    // The lab loads the final ruleset with `nft`, whose one transaction can't hold 600 ports in a user namespace.
+    let maps_all_users = fs::read_to_string("/proc/self/uid_map").unwrap().contains("4294967295");
+    if !maps_all_users {
+        let docker_ports =
+            Some(DockerPorts { published: vec!["8080:80".into()], is_complete: true });
+        change(&site, &endpoint, &ChangeEndpoint { docker_ports, ..ChangeEndpoint::default() });
+        until("the other ports are gone", || {
+            !by_hand(&host, "nft list table inet netnode").contains("proto-dst 10000 ")
+        });
     }
 }
 
