@@ -151,6 +151,11 @@ impl State {
         past.as_ref().map_or(History::BeforeUpgrade, |it| it.history(name, labels))
     }
 
+    /// Whether neither the container nor a predecessor has run on this host. Only such a container may be refused.
+    pub(crate) fn is_new_service(&self, container: &ContainerSummary) -> bool {
+        container.is_new() && self.history(container.name(), &container.labels) == History::New
+    }
+
     /// Whether the Docker network with this ID, or a predecessor with its name, existed before the upgrade without IPv4.
     pub(crate) fn is_old_network(&self, id: &str) -> bool {
         let stored = &lock(&self.content).stored;

@@ -12,7 +12,6 @@ use crate::{
     engine::{Container, ContainerSummary, GATEWAY_NETWORK},
     env::Env,
     error::Result,
-    history::History,
     labels::names::EGRESS_LABEL,
     networks::gateway_bridge::{describe_for_check, needs_bridge},
     notes::Note,
@@ -28,8 +27,7 @@ pub(super) async fn admit(
     endpoint: &Endpoint,
     container: &ContainerSummary,
 ) -> Result<()> {
-    let is_new = container.is_new()
-        && env.state.history(container.name(), &container.labels) == History::New;
+    let is_new = env.state.is_new_service(container);
     let Some(known) = env.state.network(&join.network_id).filter(|_| is_new) else { return Ok(()) };
     let (all, ports) = (env.engine.networks().await?, &join.options.ports);
     if let Some(network) = all.iter().find(|it| it.id == join.network_id)

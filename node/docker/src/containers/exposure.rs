@@ -11,7 +11,6 @@ use crate::{
     engine::{ContainerSummary, ListedPort},
     env::Env,
     error::Result,
-    history::History,
     inventory::bound_ports,
     labels::{
         names::{ALLOW_LABEL, EGRESS_LABEL, PUBLISH_LABEL},
@@ -36,8 +35,7 @@ pub(crate) async fn check_new_service(
     requested: &[ListedPort],
 ) -> Result<()> {
     let (name, labels) = (container.name(), &container.labels);
-    if !policy.has_rules() || !container.is_new() || env.state.history(name, labels) != History::New
-    {
+    if !policy.has_rules() || !env.state.is_new_service(container) {
         return Ok(());
     }
     let joined = &container.network_settings.networks;

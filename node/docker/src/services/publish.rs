@@ -13,7 +13,6 @@ use crate::{
     engine::ContainerSummary,
     env::Env,
     error::{Result, with_hint},
-    history::History,
     labels::{
         names::{ServiceSpec, service_spec},
         ports,
@@ -119,7 +118,7 @@ pub(crate) fn admit(env: &Env, container: &ContainerSummary) -> Result<()> {
     let Some(spec) = service_spec(name, labels).filter(|it| !it.publish.is_empty()) else {
         return Ok(());
     };
-    if !container.is_new() || env.state.history(name, labels) != History::New {
+    if !env.state.is_new_service(container) {
         return Ok(());
     }
     ports::check_ranges(&spec.publish)
