@@ -31,6 +31,26 @@ pub struct Placement {
     pub inputs: BTreeMap<String, i64>,
     /// Whether the user has turned off the pinning of addresses.
     pub has_no_pins: bool,
+    /// The services of the project that another service waits for with `service_completed_successfully`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub jobs: BTreeSet<String>,
+    /// Whether the user starts the project with `netdbctl compose up`, which orders the services across hosts.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_ordered: bool,
+    /// The version of the project's files that `netdbctl compose up` has last started on the host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<Revision>,
+}
+
+/// A version of a project's files. It is not derived from their content, so it reveals nothing about a secret.
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+pub struct Revision {
+    /// Counts the versions from 1.
+    pub number: u64,
+    /// A random value, which distinguishes two versions that different hosts have given the same number.
+    pub id: String,
 }
 
 impl Placement {

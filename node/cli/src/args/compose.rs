@@ -50,6 +50,9 @@ pub(crate) struct PlaceServices {
     /// Remove the services' pinned addresses, and pin none
     #[arg(long)]
     pub(crate) no_pins: bool,
+    /// Confirm that you start the project with `netdbctl compose up`, so that a service can wait for a job on another host
+    #[arg(long)]
+    pub(crate) ordered: bool,
     /// Use the networks even if they belong to a project with other services
     #[arg(long)]
     pub(crate) share: bool,

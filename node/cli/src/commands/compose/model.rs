@@ -1,9 +1,9 @@
 //! The parts of `docker compose config` that affect networks and placement. The environment is never deserialized.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     str::FromStr,
 };
 
@@ -38,12 +38,39 @@ pub(super) struct Project {
     pub(super) services: BTreeMap<String, Service>,
     pub(super) networks: BTreeMap<String, Resource>,
     pub(super) volumes: BTreeMap<String, Resource>,
+    pub(super) configs: BTreeMap<String, Document>,
+    pub(super) secrets: BTreeMap<String, Document>,
+}
+
+/// A config or a secret.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Document {
+    /// An absolute path. Inline content and environment variables have none.
+    pub(super) file: Option<PathBuf>,
+}
+
+/// A service's use of a config or a secret.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DocumentUse {
+    pub(super) source: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Build {
+    /// An absolute path or a URL.
+    pub(super) context: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Service {
-    image: String,
+    pub(super) image: String,
+    pub(super) build: Option<Build>,
+    pub(super) configs: Vec<DocumentUse>,
+    pub(super) secrets: Vec<DocumentUse>,
     pub(super) container_name: String,
     pub(super) hostname: String,
     pub(super) labels: BTreeMap<String, String>,
@@ -66,6 +93,12 @@ pub(super) struct Dependency {
     pub(super) condition: String,
     pub(super) required: bool,
     pub(super) restart: bool,
+}
+
+impl Dependency {
+    pub(super) fn awaits_completion(&self) -> bool {
+        self.condition == "service_completed_successfully"
+    }
 }
 
 impl Default for Dependency {
@@ -172,6 +205,24 @@ impl Project {
         }
         self.networks.extend(other.networks);
         self.volumes.extend(other.volumes);
+        self.configs.extend(other.configs);
+        self.secrets.extend(other.secrets);
+    }
+
+    /// The services whose successful end another service waits for.
+    pub(super) fn jobs(&self) -> BTreeSet<String> {
+        let all = self.services.values().flat_map(|it| &it.depends_on);
+        all.filter(|(_, it)| it.awaits_completion()).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The files of a service's configs and secrets.
+    pub(super) fn document_files<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = &'a Path> {
+        let configs = service.configs.iter().map(|it| self.configs.get(&it.source));
+        let secrets = service.secrets.iter().map(|it| self.secrets.get(&it.source));
+        configs.chain(secrets).filter_map(|it| it?.file.as_deref())
     }
 
     /// The services with their images, without the registries and tags that often differ between hosts.

@@ -35,6 +35,7 @@ pub(super) struct Pending {
     owner: Owner,
     services: BTreeSet<String>,
     has_no_pins: bool,
+    is_ordered: bool,
     /// The file, unless the user only has its text printed.
     target: Option<Target>,
     /// The versions of the Compose files that the file depends on.
@@ -103,7 +104,9 @@ pub(super) async fn prepare(
     let was_unpinned = facts.projects.own_placement(&project.name).is_some_and(|it| it.has_no_pins);
     let has_no_pins = request.map_or(was_unpinned, |it| it.no_pins);
     let inputs = if target.is_some() { sources.versions() } else { BTreeMap::new() };
-    Ok(Some(Pending { owner, services, has_no_pins, target, inputs }))
+    let is_ordered = request.is_some_and(|it| it.ordered)
+        || facts.projects.own_placement(&project.name).is_some_and(|it| it.is_ordered);
+    Ok(Some(Pending { owner, services, has_no_pins, is_ordered, target, inputs }))
 }
 
 /// Refuses to update a placement from other Compose files, which would release the pins that its override file asks for.
@@ -132,7 +135,8 @@ impl Pending {
         plan: &mut Plan,
         is_dry_run: bool,
     ) -> Result<String, Failure> {
-        let Self { owner, services, has_no_pins, target, inputs } = self;
+        let Self { owner, services, has_no_pins, is_ordered, target, inputs } = self;
+        let previous = facts.projects.own_placement(&owner.project);
         let file = target.as_ref().map_or_default(|it| it.path.display().to_string());
         let optional = facts.project.services.iter().filter(|(_, it)| !it.profiles.is_empty());
         let row = Placement {
@@ -150,8 +154,10 @@ impl Pending {
             file,
             inputs: inputs.clone(),
             has_no_pins: *has_no_pins,
+            jobs: facts.project.jobs(),
+            is_ordered: *is_ordered,
+            revision: previous.and_then(|it| it.revision.clone()),
         };
-        let previous = facts.projects.own_placement(&owner.project);
         let pins = pins::PinUpdate::new(facts, plan, services, !has_no_pins)?;
         let addresses = pins.reserve(client, plan, is_dry_run).await?;
         if !is_dry_run && previous != Some(&row) {
