@@ -71,6 +71,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         command: options.files.command(),
         place_command: None,
         may_share: options.share || request.is_some_and(|it| it.share),
+        has_ordered_flag: request.is_some_and(|it| it.ordered),
         cluster: client.networks().await?,
         projects,
         docker: docker::networks()?,
