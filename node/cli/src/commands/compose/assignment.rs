@@ -1,5 +1,7 @@
 //! Decides which services run on this host, and whether that choice is safe. This module does no I/O.
 
+mod divisions;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use netnode_api::compose::shell_word;
@@ -63,8 +65,7 @@ pub(super) fn with_earlier_options(facts: &Facts, request: &PlaceServices) -> Pl
 /// wouldn't remove that service.
 pub(super) fn check_profiles(facts: &Facts, has_unread_profiles: bool) -> Option<String> {
     facts.placed_services().filter(|_| has_unread_profiles)?;
-    let all = facts.projects.placements.iter().filter(|it| it.record.project == facts.project.name);
-    let placed = all.flat_map(|it| &it.record.services);
+    let placed = facts.placements().flat_map(|it| &it.record.services);
     let missing: BTreeSet<_> =
         placed.filter(|it| !facts.project.services.contains_key(*it)).collect();
     (!missing.is_empty()).then(|| {
@@ -106,9 +107,10 @@ pub(super) fn command(
         request.iter().flat_map(|it| &it.drop).map(|it| format!("--drop {}", shell_word(it)));
     let print = request.filter(|it| it.print).map(|_| "--print".to_owned());
     let no_pins = request.filter(|it| it.no_pins).map(|_| "--no-pins".to_owned());
+    let ordered = request.filter(|it| it.ordered).map(|_| "--ordered".to_owned());
     let known = services.iter().filter(|it| project.services.contains_key(*it));
     let all = ["place".to_owned()].into_iter().chain(known.map(|it| shell_word(it)));
-    all.chain(dropped).chain(print).chain(no_pins).collect::<Vec<_>>().join(" ")
+    all.chain(dropped).chain(print).chain(no_pins).chain(ordered).collect::<Vec<_>>().join(" ")
 }
 
 /// Checks the output of `docker compose version --short`. A development build has no number, and is accepted.
@@ -172,18 +174,7 @@ pub(super) fn check_file(facts: &Facts, target: &Target, own: &Owner, plan: &mut
 
 /// Refuses to divide services that must share a host, and warns about services that are missing or placed twice.
 pub(super) fn check_services(facts: &Facts, local: &BTreeSet<String>, plan: &mut Plan) {
-    for group in &plan.placement.together {
-        let (here, elsewhere) = (&group.services & local, &group.services - local);
-        if !here.is_empty() && !elsewhere.is_empty() {
-            plan.obstacles.insert(format!(
-                "{} must share a host with {} ({}). Name all of them or none in `netdbctl {} place`",
-                words(&here),
-                words(&elsewhere),
-                group.summary(),
-                facts.command
-            ));
-        }
-    }
+    divisions::check(facts, local, plan);
     plan.warnings
         .extend(held::promotions(facts, Some(local)).iter().map(|it| format!("service {it}")));
     for name in local {

@@ -117,6 +117,7 @@ mod tests {
     fn ports_are_lost_if_a_lan_network_replaces_the_only_bridge() {
         let is_lost = |networks: &str, ports: &[u16]| {
             let networks: Value = networks.split(' ').map(|it| (it, Value::Null)).collect();
+            let ports: Value = ports.iter().map(|it| json!({ "target": it })).collect();
             let service = json!({ "networks": networks, "ports": ports });
             report(&service, &json!({}), false).contains("can't publish")
         };

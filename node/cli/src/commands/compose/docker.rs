@@ -10,6 +10,7 @@ use std::{
 
 use netnode_api::compose::{PROJECT_LABEL, is_anonymous_volume, shell_word};
 use netnode_lifecycle::docker::COMPOSE_PROJECT;
+use serde::Deserialize;
 
 use super::model::Project;
 use crate::{args::compose::Files, failure::Failure};
@@ -71,6 +72,33 @@ pub(super) fn drivers() -> Result<Drivers, Failure> {
     let listed = run(&["network", "ls", "--format", "{{.Name}}\t{{.Driver}}\t{{.Internal}}"])?;
     let rows = listed.lines().filter_map(|line| line.strip_suffix("\tfalse")?.rsplit_once('\t'));
     Ok(rows.map(|(name, driver)| (name.to_owned(), driver.to_owned())).collect())
+}
+
+/// Adds the driver and the options of the external volumes that exist on this host. The Compose file has neither.
+pub(super) fn describe_external_volumes(project: &mut Project) {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Volume {
+        name: String,
+        driver: String,
+        options: Option<BTreeMap<String, String>>,
+    }
+    let external: Vec<_> = project.volumes.values_mut().filter(|it| it.external).collect();
+    if external.is_empty() {
+        return;
+    }
+    // The command fails if it misses a volume of another host, but it still prints the others. A volume that it doesn't
+    // print counts as local.
+    let names = external.iter().map(|it| &it.name);
+    let done = Command::new("docker").args(["volume", "inspect", "--"]).args(names).output();
+    let found = done.ok().and_then(|it| serde_json::from_slice::<Vec<Volume>>(&it.stdout).ok());
+    let found: BTreeMap<_, _> = found.iter().flatten().map(|it| (&it.name, it)).collect();
+    for volume in external {
+        if let Some(Volume { driver, options, .. }) = found.get(&volume.name) {
+            volume.driver.clone_from(driver);
+            volume.driver_opts = options.clone().unwrap_or_default();
+        }
+    }
 }
 
 pub(super) fn storage(project: &Project) -> Result<Storage, Failure> {

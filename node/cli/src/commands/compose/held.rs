@@ -36,6 +36,7 @@ pub(super) fn check_first_host(
     storage: &Storage,
 ) -> BTreeSet<String> {
     let unchosen = remote_holders(facts, local).filter(|it| !it.record.is_promoted());
+    let ordered = if facts.has_ordered_flag { " --ordered" } else { "" };
     let refusal = |holder: &OnHost<Instance>| {
         let (name, compose) = (&holder.record.service, &facts.command);
         let (data, word) = (data_of(facts, name, storage)?, shell_word(name));
@@ -43,7 +44,7 @@ pub(super) fn check_first_host(
             "service {name} has data on this host, {} ({data}), but {} holds the service, because it started there \
              first on the cluster's network. Nothing was changed. If this host has the data that you want, run \
              `netdbctl {compose} promote {word}` here. If the other host has it, leave the service out, with \
-             `netdbctl {compose} place --drop {word}` here",
+             `netdbctl {compose} place --drop {word}{ordered}` here",
             facts.host,
             holder.shown_host()
         ))
@@ -135,17 +136,15 @@ fn data_of(facts: &Facts, name: &str, storage: &Storage) -> Option<String> {
     let mut own = facts.projects.instances.iter().filter(|it| it.is_self).map(|it| &it.record);
     let is_recorded = own.any(|it| it.project == project.name && it.service == name);
     let has_run = is_recorded || storage.started.contains(name);
-    let mut found =
-        data_mounts(project, project.services.get(name)?).filter_map(|mount| {
-            match mount.source.to_str().and_then(|it| project.volumes.get(it)).map(|it| &it.name) {
-                Some(volume) => {
-                    let is_used = has_run || !storage.empty_volumes.contains(volume);
-                    (storage.volumes.contains(volume) && is_used)
-                        .then(|| format!("volume {volume}"))
-                }
-                None => has_run.then(|| unescape(&mount.source.to_string_lossy())),
+    let mut found = data_mounts(project, project.services.get(name)?).filter_map(|mount| {
+        match project.volume(mount).map(|it| &it.name) {
+            Some(volume) => {
+                let is_used = has_run || !storage.empty_volumes.contains(volume);
+                (storage.volumes.contains(volume) && is_used).then(|| format!("volume {volume}"))
             }
-        });
+            None => has_run.then(|| unescape(&mount.source.to_string_lossy())),
+        }
+    });
     found.next().or_else(|| {
         storage.with_anonymous_volume.contains(name).then(|| "an anonymous volume".into())
     })

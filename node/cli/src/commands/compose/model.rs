@@ -1,4 +1,5 @@
-//! The parts of `docker compose config` that affect networks and placement. The environment is never deserialized.
+//! The parts of `docker compose config` that affect networks and placement. Of a service's environment and command, which
+//! may have secrets, only the numbers of loopback ports are kept.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,10 +13,8 @@ use netnode_api::{
     compose::{BRIDGE_NAME_OPTION, DockerDefaults, PROJECT_LABEL},
     networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
 };
-use serde::{
-    Deserialize, Deserializer,
-    de::{Error, IgnoredAny},
-};
+use serde::{Deserialize, Deserializer, de::Error};
+use serde_json::Value;
 
 /// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
 pub(super) const COMPOSE_NETWORK_LABEL: &str = "com.docker.compose.network";
@@ -30,6 +29,8 @@ pub(super) const MAX_LABEL_LEN: usize = 256;
 const REPLACED_IPAM_DRIVERS: [&str; 4] = ["", "default", "netnode", "null"];
 /// The addresses of a range that containers may not get: the gateway and both ends of the subnet.
 const UNUSABLE_ADDRESSES: usize = 3;
+/// The loopback addresses, as they precede a port.
+const LOOPBACK_PREFIXES: [&str; 3] = ["localhost:", "127.0.0.1:", "[::1]:"];
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -62,6 +63,8 @@ pub(super) struct DocumentUse {
 pub(super) struct Build {
     /// An absolute path or a URL.
     pub(super) context: String,
+    /// Further names of the image.
+    pub(super) tags: Vec<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -69,6 +72,11 @@ pub(super) struct Build {
 pub(super) struct Service {
     pub(super) image: String,
     pub(super) build: Option<Build>,
+    pull_policy: String,
+    #[serde(rename = "environment", deserialize_with = "loopback_ports")]
+    ports_in_environment: BTreeSet<u16>,
+    #[serde(rename = "command", deserialize_with = "loopback_ports")]
+    ports_in_command: BTreeSet<u16>,
     pub(super) configs: Vec<DocumentUse>,
     pub(super) secrets: Vec<DocumentUse>,
     pub(super) container_name: String,
@@ -81,10 +89,45 @@ pub(super) struct Service {
     pub(super) network_mode: String,
     pub(super) ipc: String,
     pub(super) pid: String,
-    pub(super) ports: Vec<IgnoredAny>,
+    pub(super) ports: Vec<Port>,
     pub(super) links: Vec<String>,
     pub(super) volumes: Vec<Mount>,
     pub(super) volumes_from: Vec<String>,
+}
+
+impl Service {
+    pub(super) fn is_in_host_mode(&self) -> bool {
+        self.network_mode == "host"
+    }
+
+    /// Whether Compose takes the image from a registry, even if the host has an image of that name.
+    pub(super) fn always_pulls(&self) -> bool {
+        matches!(self.pull_policy.as_str(), "always" | "daily" | "weekly")
+            || self.pull_policy.starts_with("every_")
+    }
+
+    /// The ports that the environment or the command names together with a loopback address.
+    pub(super) fn loopback_ports(&self) -> impl Iterator<Item = u16> {
+        self.ports_in_environment.union(&self.ports_in_command).copied()
+    }
+}
+
+/// An entry of `ports:`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Port {
+    /// Compose writes a string, and its early versions a number.
+    published: Value,
+}
+
+impl Port {
+    /// The port on the host, unless Docker chooses it.
+    pub(super) fn number(&self) -> Option<u16> {
+        match &self.published {
+            Value::String(text) => text.parse().ok(),
+            other => other.as_u64()?.try_into().ok(),
+        }
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -146,7 +189,7 @@ pub(super) struct Resource {
 #[serde(default)]
 struct Ipam {
     driver: String,
-    options: BTreeMap<String, serde_json::Value>,
+    options: BTreeMap<String, Value>,
     config: Vec<Pool>,
 }
 
@@ -223,6 +266,24 @@ impl Project {
         let configs = service.configs.iter().map(|it| self.configs.get(&it.source));
         let secrets = service.secrets.iter().map(|it| self.secrets.get(&it.source));
         configs.chain(secrets).filter_map(|it| it?.file.as_deref())
+    }
+
+    /// The named volume of a mount.
+    pub(super) fn volume(&self, mount: &Mount) -> Option<&Resource> {
+        self.volumes.get(mount.source.to_str()?)
+    }
+
+    /// The path on the host of a bind mount, or of a volume with the option `o: bind`.
+    pub(super) fn host_path<'a>(&'a self, mount: &'a Mount) -> Option<&'a Path> {
+        let path = match self.volume(mount) {
+            Some(Resource { driver_opts, .. }) => {
+                let mut options = driver_opts.get("o")?.split(',');
+                let is_bound = options.any(|it| matches!(it.trim(), "bind" | "rbind"));
+                Path::new(driver_opts.get("device").filter(|_| is_bound)?)
+            }
+            None => &mount.source,
+        };
+        path.is_absolute().then_some(path)
     }
 
     /// The services with their images, without the registries and tags that often differ between hosts.
@@ -303,6 +364,14 @@ impl Project {
 /// `docker compose config` doubles each `$`, so that its output is a valid Compose file.
 pub(super) fn unescape(text: &str) -> String {
     text.replace("$$", "$")
+}
+
+fn loopback_ports<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeSet<u16>, D::Error> {
+    let text = Value::deserialize(from)?.to_string();
+    let rests = LOOPBACK_PREFIXES.iter().flat_map(|prefix| text.split(prefix).skip(1));
+    Ok(rests
+        .filter_map(|it| it.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok())
+        .collect())
 }
 
 fn address<'de, D: Deserializer<'de>>(from: D) -> Result<Option<IpAddr>, D::Error> {

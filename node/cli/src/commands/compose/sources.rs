@@ -142,6 +142,14 @@ impl<'a> Sources<'a> {
     /// Reads the project with the services of all profiles, because other hosts may enable them. Also returns the
     /// profiles that Compose can't read. `addition` is the text of a further override file.
     pub(super) fn read(&self, addition: Option<&str>) -> Result<(Project, Vec<String>), Failure> {
+        let (mut project, unread) = self.read_profiles(addition)?;
+        if addition.is_none() {
+            docker::describe_external_volumes(&mut project);
+        }
+        Ok((project, unread))
+    }
+
+    fn read_profiles(&self, addition: Option<&str>) -> Result<(Project, Vec<String>), Failure> {
         let config = |profile: &[&str], checks: &[&str]| {
             self.compose(&[profile, &["config", "--format", "json"], checks].concat(), addition)
         };

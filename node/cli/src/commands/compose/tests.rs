@@ -1,6 +1,7 @@
 //! Tests of the decisions of `netdbctl compose`, with projects in the format of `docker compose config`.
 
 mod placing;
+mod ties;
 
 use netnode_api::{compose::OnHost, networks::CreateNetwork};
 use serde_json::{Value, from_value, json};
@@ -214,9 +215,9 @@ fn container_names_tie_services_but_images_and_read_only_files_do_not() {
     });
     let expected = json!({
         "together": [
+            { "services": ["gluetun", "torrent"], "reasons": ["network_mode"] },
             { "services": ["nginx", "php"], "reasons": ["volume /srv/shop/php.sock"] },
             { "services": ["store", "sync"], "reasons": ["volumes_from"] },
-            { "services": ["gluetun", "torrent"], "reasons": ["network_mode"] },
         ],
         "host_access": [],
         "docker_socket": ["agent"],
