@@ -4,6 +4,7 @@ use netdb_tests::{
     engines::{Debian, Machine},
     wait::until,
 };
+use netnode_api::endpoints::Endpoint;
 use nix::sys::signal::Signal;
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
 /// The vendor fixes the IPv4 address of `dns`, and leaves its IPv6 address open.
 const FILE: &str = r#"services:
   web: { image: bb, stop_signal: KILL, restart: always }
-  db: { image: bb, stop_signal: KILL, restart: always }
+  db: { image: bb, stop_signal: KILL, restart: always, labels: { netnode.egress: none } }
   dns:
     image: bb
     stop_signal: KILL
@@ -86,6 +87,7 @@ async fn check_other_containers([a, b]: [&Machine; 2], pinned: &str) {
         assert!(differs(addresses(a, name).await), "{state}");
     }
     let (ipv4, _) = pinned.split_once(' ').unwrap();
+    check_hook(a, ipv4).await;
     for host in [a, b] {
         let refusal = run(host, &format!("! {} 2>&1", run_with_ip(ipv4))).await;
         assert!(refusal.contains("pinned to service db"), "{refusal}");
@@ -95,6 +97,22 @@ async fn check_other_containers([a, b]: [&Machine; 2], pinned: &str) {
     run(a, "docker kill first second && docker compose start db").await;
     assert_eq!(addresses(a, "shop-db-1").await, pinned);
     run(a, "docker container prune -f").await;
+}
+
+/// Compose 5 starts a `pre_start` hook with these labels, with its service's address, and without the service's labels.
+async fn check_hook(a: &Machine, pinned: &str) {
+    let labels = ["project=shop", "service=db", "hook=pre_start"]
+        .map(|it| format!("--label com.docker.compose.{it}"))
+        .join(" ");
+    run(a, &format!("docker run -d --name hook {labels} --network shop_default --ip {pinned} bb"))
+        .await;
+    assert!(!addresses(a, "hook").await.starts_with(&format!("{pinned} ")));
+    let listed = run(a, "netdbctl endpoint ls --json").await;
+    let endpoints: Vec<Endpoint> = serde_json::from_str(&listed).unwrap();
+    let Endpoint { policy, .. } = endpoints.iter().find(|it| it.name.starts_with("hook")).unwrap();
+    assert!(policy.services.contains(&"shop_db".into()), "{policy:?}");
+    assert_eq!(policy.egress.as_deref(), Some("none"));
+    run(a, "docker rm -f hook").await;
 }
 
 /// `db` gets its IPv4 address, and then fails to start because it asks for the IPv6 address of `web`.

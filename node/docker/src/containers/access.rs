@@ -21,8 +21,8 @@ use crate::{
     error::{Result, ignore_not_found},
     keys::endpoint_key,
     labels::{
-        names::{Labels, dns_names},
-        policy::LabelPolicy,
+        names::{Labels, compose_project, dns_names, is_hook},
+        policy::{LabelPolicy, inherit},
     },
     notes::Note,
     protocol::Join,
@@ -81,7 +81,7 @@ impl Policies {
                 // Block all traffic of a starting container that has several networks until its rules are known. Docker
                 // gives it external connectivity (the gateway bridge) after the first `Join`, but its rules may belong
                 // to a network that it joins later.
-                policy.pending = !container.is_running()
+                policy.pending |= !container.is_running()
                     && container.network_settings.networks.len() > 1
                     && env.state.is_overlay(&join.network_id);
             }
@@ -121,7 +121,20 @@ impl Policies {
     }
 
     pub(crate) async fn label_policy(&self, env: &Env, id: &str, labels: &Labels) -> LabelPolicy {
-        LabelPolicy::new(labels, &self.misplaced_labels(env, id, labels).await, env.check_rules)
+        let project = match compose_project(labels).filter(|_| is_hook(labels)) {
+            Some(name) => timeout(LOOKUP_TIMEOUT, env.engine.containers_of(name))
+                .await
+                .ok()
+                .and_then(std::result::Result::ok),
+            None => Some(Vec::new()),
+        };
+        let inherited = project.as_deref().and_then(|all| inherit(labels, all));
+        let (id, labels) = inherited.as_ref().map_or((id, labels), |it| (it.0, &it.1));
+        let misplaced = self.misplaced_labels(env, id, labels).await;
+        let mut found = LabelPolicy::new(labels, &misplaced, env.check_rules);
+        // A hook has no traffic while its service's rules are unknown.
+        found.policy.pending = project.is_none();
+        found
     }
 
     /// Records on disk that a container has rules. When Docker next starts, it restarts containers before its API can

@@ -16,6 +16,8 @@ pub(crate) const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 /// presence also shows that Compose created a container, unlike the project and service labels, which can be inherited
 /// from an image that Compose built.
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
+/// Compose's label on the container of a `pre_start` hook, which lacks [`COMPOSE_ONE_OFF`].
+const COMPOSE_HOOK: &str = "com.docker.compose.hook";
 /// The label that lists the ports that every host publishes for a container's service.
 pub(crate) const PUBLISH_LABEL: &str = "netnode.publish";
 /// The label that selects the hosts that publish those ports.
@@ -292,11 +294,17 @@ pub(crate) fn intended_label(key: &str) -> Option<&'static str> {
 
 /// Reads a Compose label, but only if Compose created the container.
 fn compose_label<'a>(labels: &'a Labels, label: &str) -> Option<&'a String> {
-    labels.get(label).filter(|_| labels.contains_key(COMPOSE_ONE_OFF))
+    labels.get(label).filter(|_| labels.contains_key(COMPOSE_ONE_OFF) || is_hook(labels))
 }
 
+/// Whether a container belongs to a Compose service without being one of its replicas.
 pub(crate) fn is_one_off(labels: &Labels) -> bool {
-    labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    is_hook(labels)
+        || labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+pub(crate) fn is_hook(labels: &Labels) -> bool {
+    labels.contains_key(COMPOSE_HOOK)
 }
 
 /// Returns `text` if it is a valid name, or else a prefix and a hash. The result is the same on every host.

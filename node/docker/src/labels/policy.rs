@@ -8,9 +8,10 @@ use netnode_api::{policies::EndpointPolicy, values::published::Published};
 use netnode_lifecycle::docker::COMPOSE_PROJECT;
 
 use crate::{
-    engine::Container,
+    engine::{Container, ContainerSummary},
     labels::names::{
-        ALLOW_LABEL, EGRESS_LABEL, Labels, compose_project, intended_label, service_identities,
+        ALLOW_LABEL, EGRESS_LABEL, Labels, compose_project, compose_service, intended_label,
+        is_one_off, netnode_labels, service_identities,
     },
 };
 
@@ -77,6 +78,20 @@ impl LabelPolicy {
         }
         Self { policy, mistakes }
     }
+}
+
+/// Adds netnode's labels of a hook's service, which Compose doesn't copy to the hook. `project` has the containers of its
+/// project, newest first. Also returns the ID of the service's container.
+pub(crate) fn inherit<'a>(
+    hook: &Labels,
+    project: &'a [ContainerSummary],
+) -> Option<(&'a str, Labels)> {
+    let service = project.iter().find(|it| {
+        !is_one_off(&it.labels) && compose_service(&it.labels) == compose_service(hook)
+    })?;
+    let mut labels = service.labels.clone();
+    labels.extend(netnode_labels(hook).map(|(key, value)| (key.clone(), value.clone())));
+    Some((&service.id, labels))
 }
 
 /// Whether a Docker network with this driver and these labels is a bridge of the Compose project `project`.
@@ -152,6 +167,35 @@ mod tests {
                 LabelPolicy::new(&labels.into(), &BTreeSet::new(), |_| None);
             assert_eq!([policy.project.is_some(), mistakes.is_empty()], [len <= MAX_NAME_LEN; 2]);
             assert!(policy.has_rules());
+        }
+    }
+
+    #[test]
+    fn a_hook_has_the_identity_and_the_rules_of_its_service() {
+        let container = |service, kind: &str, egress: Option<&str>| {
+            let mut labels = serde_json::json!({
+                COMPOSE_PROJECT: "shop", "com.docker.compose.service": service,
+                format!("com.docker.compose.{kind}"): "False",
+            });
+            if let Some(rules) = egress {
+                labels[EGRESS_LABEL] = rules.into();
+            }
+            serde_json::from_value::<ContainerSummary>(serde_json::json!({ "Labels": labels }))
+                .unwrap()
+        };
+        let all = [
+            container("app", "hook", None),
+            container("app", "hook", Some("host")),
+            container("db", "oneoff", Some("internet")),
+            container("app", "oneoff", Some("none")),
+        ];
+        for (hook, egress) in all.iter().zip(["none", "host"]) {
+            let (_, labels) = inherit(&hook.labels, &all).unwrap();
+            let found = LabelPolicy::new(&labels, &BTreeSet::new(), |_| None).policy;
+            assert_eq!(
+                (found.egress.unwrap(), found.services),
+                (egress.into(), vec!["shop_app".into()])
+            );
         }
     }
 

@@ -31,7 +31,7 @@ const MAX_CANDIDATES: usize = 64;
 pub(super) enum Requester {
     /// A container of the service.
     Service,
-    /// A container of `docker compose run`, which must leave the address to the service.
+    /// A container of `docker compose run` or of a `pre_start` hook, which must leave the address to the service.
     OneOff,
     /// Any other container, such as one of `docker run --ip`.
     Other,
