@@ -42,6 +42,14 @@ const PROFILES: &str = "services:
   broken: { image: bb, profiles: [broken], env_file: missing }
 networks: { fast: {} }
 ";
+/// The volume `elsewhere` exists only on another host.
+const TIES: &str = "services:
+  player: { image: bb, volumes: ['media:/media:ro'] }
+  loader: { image: bb, volumes: ['media:/media', 'elsewhere:/more'] }
+  migrate: { image: bb }
+  app: { image: bb, depends_on: { migrate: { condition: service_completed_successfully } } }
+volumes: { media: { external: true }, elsewhere: { external: true } }
+";
 const RUNNING: &str =
     r#"docker ps --format '{{.Label "com.docker.compose.service"}}' | sort | xargs"#;
 const SERVICES: &str = "docker compose config --services | sort | xargs";
@@ -78,6 +86,36 @@ async fn plain_compose_commands_start_only_the_placed_services() {
     let placements = engines.cluster.nodes[0].client().projects().await.unwrap().placements;
     assert!(placements.iter().all(|it| !it.is_self));
     check_profiles(a).await;
+    check_ties(b).await;
+    check_project_names(b).await;
+}
+
+/// An external network volume is no tie, and a job is a tie unless the project is ordered.
+async fn check_ties(host: &Machine) {
+    save([host, host], "ties/compose.yml", TIES);
+    let place = "cd ../ties && netdbctl compose place --dry-run";
+    refused(host, &format!("{place} player"), "player must share a host with loader").await;
+    // Docker mounts a volume only for a container.
+    run(host, "docker volume create -o type=nfs -o o=addr=127.0.0.1 -o device=:/media media").await;
+    refused(host, &format!("{place} player app"), "(job migrate)").await;
+    run(host, &format!("{place} player app --ordered")).await;
+}
+
+/// Compose names a project after a symbolic link to its directory, but only if it gets `PWD`, which `sudo` removes.
+async fn check_project_names(host: &Machine) {
+    save([host, host], "disk/compose.yml", "services: { app: { image: bb }, db: { image: bb } }");
+    let (enter, remedy) = ("cd ../photos &&", "COMPOSE_PROJECT_NAME=photos");
+    run(
+        host,
+        &format!("ln -s disk ../photos && {enter} netdbctl compose && docker compose create app"),
+    )
+    .await;
+    refused(host, &format!("{enter} env -u PWD netdbctl compose place app"), remedy).await;
+    run(host, &format!("{enter} netdbctl compose place app && netdbctl compose")).await;
+    run(host, "cd .. && rm photos && mv disk album").await;
+    refused(host, "cd ../album && netdbctl compose place app", remedy).await;
+    refused(host, "cd ../album && netdbctl compose undo", "-p photos undo").await;
+    run(host, &format!("cd ../album && echo {remedy} >.env && netdbctl compose")).await;
 }
 
 /// The user forgets `netdbctl compose` after an update on one host, and remembers it on the other host.

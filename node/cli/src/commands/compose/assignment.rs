@@ -1,6 +1,7 @@
-//! Decides which services run on this host, and whether that choice is safe. This module does no I/O.
+//! Decides which services run on this host, and whether that choice is safe. Only [`renames`] does I/O.
 
 mod divisions;
+pub(super) mod renames;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -156,9 +157,13 @@ pub(super) fn check_file(facts: &Facts, target: &Target, own: &Owner, plan: &mut
     } else if other_project.is_some_and(|it| it.file == path) {
         plan.obstacles.insert(format!(
             "{path} places the services of project {project}. To run a second project from this directory, select \
-             its Compose file with `-f`. If you have renamed the project, first run `netdbctl compose -p {} undo`",
-            shell_word(project)
+             its Compose file with `-f`. If you have renamed the project, first run `netdbctl compose -p {} undo`. \
+             A symbolic link to the directory changes the name too, except under `sudo`. {}",
+            shell_word(project),
+            renames::keep_name(project)
         ));
+    } else if let Some(refusal) = renames::check_moved_file(facts, &path, (&file.owner, own)) {
+        plan.obstacles.insert(refusal);
     } else if facts.place_command.is_none() {
         let origin = if origin.is_empty() { "is left from an earlier placement" } else { &origin };
         plan.obstacles.insert(format!(

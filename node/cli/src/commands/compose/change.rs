@@ -1,10 +1,13 @@
 //! The subcommands of `netdbctl compose`, which change a project that is already on the cluster's networks.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{
+    path::PathBuf,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::{Projects, SERVICE_LABEL, host_project},
+    compose::{Projects, SERVICE_LABEL, host_project, shell_word},
     error::Code,
     networks::{DOCKER_LABEL, Network},
     policies::Policy,
@@ -16,7 +19,11 @@ use netnode_lifecycle::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    POLL_INTERVAL, assignment, docker, model::Project, pins, place::Removal, sources::Sources,
+    POLL_INTERVAL, assignment, docker,
+    model::Project,
+    pins,
+    place::Removal,
+    sources::{Content, Sources},
 };
 use crate::{
     args::compose::{Compose, ComposeChange, HeldService},
@@ -45,7 +52,11 @@ pub(super) async fn run(
             // With `-p`, the command also works outside the project's directory.
             let project = read_project(options)?.name;
             let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
-            let placement = Removal::new(&project, projects, candidates.unwrap_or_default());
+            let candidates = candidates.unwrap_or_default();
+            if options.files.project_name.is_none() {
+                check_name(&project, projects, &candidates)?;
+            }
+            let placement = Removal::new(&project, projects, candidates);
             return undo(client, (options, *force), (&project, &placement)).await;
         }
     };
@@ -64,6 +75,24 @@ pub(super) async fn run(
         "The names of service {service} now lead to {hosts}. If it isn't running here, start it. Open connections are \
          not moved."
     ))
+}
+
+/// Refuses an `undo` that would do nothing, because the directory was placed under another project name.
+fn check_name(project: &str, projects: &Projects, files: &[PathBuf]) -> Result<(), Failure> {
+    let mut owners =
+        files.iter().filter_map(|it| Some(Content::of(it).generated()?.owner.project.clone()));
+    match owners.find(|it| it != project && projects.own_placement(it).is_some()) {
+        Some(other)
+            if projects.own(project).is_none() && projects.own_placement(project).is_none() =>
+        {
+            Err(Failure::Failed(format!(
+                "Compose calls this project {project}, but its override file belongs to project {other}, so nothing was \
+                 changed. To remove that project from this host, run `netdbctl compose -p {} undo`",
+                shell_word(&other)
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Reads the project's file, unless `-p` names the project.

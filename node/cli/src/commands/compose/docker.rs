@@ -2,9 +2,9 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
+    env, fs,
     io::Write,
-    path::Path,
+    path::{Component, Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -53,12 +53,46 @@ impl Files {
         self.arguments().into_iter().map(shell_word).collect::<Vec<_>>().join(" ")
     }
 
+    /// The project's directory without symbolic links.
     pub(super) fn directory(&self) -> String {
-        let of_file = || Path::new(self.file.first()?).parent();
-        let given = self.project_directory.as_deref().map(Path::new).or_else(of_file);
-        let path = Path::new(".").join(given.unwrap_or(Path::new("")));
+        let path = self.linked_directory();
         path.canonicalize().unwrap_or(path).display().to_string()
     }
+
+    /// The project's directory as Compose sees it. Compose names a project after a symbolic link, not after its target.
+    pub(super) fn linked_directory(&self) -> PathBuf {
+        let of_file = || Path::new(self.file.first()?).parent();
+        let given = self.project_directory.as_deref().map(Path::new).or_else(of_file);
+        let mut path = PathBuf::new();
+        for part in working_directory().join(given.unwrap_or(Path::new(""))).components() {
+            if part == Component::ParentDir {
+                path.pop();
+            } else {
+                path.push(part);
+            }
+        }
+        path
+    }
+}
+
+/// The working directory with the symbolic links through which the shell has entered it.
+fn working_directory() -> PathBuf {
+    let resolved = env::current_dir().unwrap_or_else(|_| ".".into());
+    let linked = env::var_os("PWD").map(PathBuf::from);
+    linked
+        .filter(|it| it.is_absolute() && it.canonicalize().is_ok_and(|it| it == resolved))
+        .unwrap_or(resolved)
+}
+
+/// The Compose projects that have containers on this host, each with the directory in which they were started.
+pub(super) fn project_directories() -> Result<BTreeSet<(String, PathBuf)>, Failure> {
+    let filter = format!("label={COMPOSE_PROJECT}");
+    let format = format!(
+        "{{{{.Label {COMPOSE_PROJECT:?}}}}}\t{{{{.Label \"{COMPOSE_PROJECT}.working_dir\"}}}}"
+    );
+    let listed = run(&["ps", "--all", "--filter", &filter, "--format", &format])?;
+    let rows = listed.lines().filter_map(|line| line.split_once('\t'));
+    Ok(rows.map(|(project, directory)| (project.into(), directory.into())).collect())
 }
 
 pub(super) fn networks() -> Result<Networks, Failure> {

@@ -6,7 +6,7 @@ use std::{
     env,
     fs::File,
     io::Read,
-    path::{self, Path, PathBuf},
+    path::{Path, PathBuf},
 };
 
 use netnode_api::{
@@ -48,6 +48,7 @@ const PROBE: &str = r#"services:
 pub(super) struct Sources<'a> {
     options: &'a Files,
     selection: Selection,
+    /// The project's directory, with its symbolic links.
     directory: PathBuf,
     /// The project's own files.
     inputs: Vec<PathBuf>,
@@ -104,7 +105,7 @@ impl Content {
 
 impl<'a> Sources<'a> {
     pub(super) fn find(options: &'a Files) -> Result<Self, Failure> {
-        let mut directory = PathBuf::from(options.directory());
+        let mut directory = options.linked_directory();
         let (selection, listed): (_, Vec<PathBuf>) = if !options.file.is_empty() {
             (Selection::Options, options.file.iter().map(PathBuf::from).collect())
         } else if let Some((files, separator)) = file_variable(options)? {
@@ -115,9 +116,17 @@ impl<'a> Sources<'a> {
             directory = listed.first().and_then(|it| it.parent()).map_or(directory, Path::to_owned);
             (Selection::DefaultNames, listed)
         };
-        let ends_with_generated = listed.last().is_some_and(|it| is_generated(it));
-        let (generated, mut inputs): (Vec<_>, Vec<_>) =
-            listed.into_iter().partition(|it| is_generated(it));
+        let (mut generated, mut inputs): (Vec<_>, Vec<_>) =
+            listed.iter().cloned().partition(|it| is_generated(it));
+        if generated.is_empty() && inputs.len() > 1 {
+            // A fresh checkout lacks the override file. Only its place in the list tells it from a file of the user.
+            generated.extend(
+                inputs.pop_if(|it| {
+                    it.ends_with(DEFAULT_TARGET) && Content::of(it) == Content::Missing
+                }),
+            );
+        }
+        let ends_with_generated = listed.last().is_some_and(|it| generated.contains(it));
         if let Some(only) = generated.first().filter(|_| inputs.is_empty()) {
             return Err(Failure::Failed(format!(
                 "{} is a file of `netdbctl compose place`, or contains one. Select the project's own Compose file, \
@@ -131,10 +140,15 @@ impl<'a> Sources<'a> {
         Ok(Self { options, selection, directory, inputs, generated, ends_with_generated })
     }
 
+    /// The directory after which Compose may have named the project, unless the user has passed a name.
+    pub(super) fn naming_directory(&self) -> Option<&Path> {
+        self.options.project_name.is_none().then_some(&self.directory)
+    }
+
     /// The absolute paths of the project's own files, with their modification times.
     pub(super) fn versions(&self) -> BTreeMap<String, i64> {
         let version = |path: &PathBuf| {
-            Some((path::absolute(path).ok()?.to_str()?.to_owned(), Placement::modified_us(path)?))
+            Some((absolute(path).to_str()?.to_owned(), Placement::modified_us(path)?))
         };
         self.inputs.iter().filter_map(version).collect()
     }
@@ -193,11 +207,16 @@ impl<'a> Sources<'a> {
 
     fn usual_paths(&self, project: &str) -> [PathBuf; 2] {
         [DEFAULT_TARGET.to_owned(), format!("{TARGET_PREFIX}{project}.yml")]
-            .map(|name| self.directory.join(name))
+            .map(|name| absolute(&self.directory.join(name)))
     }
 
     fn inclusion(&self, target: &Path) -> String {
-        let files: Vec<_> = self.inputs.iter().map(|it| shown(it)).chain([shown(target)]).collect();
+        let input = |path: &PathBuf| match self.selection {
+            Selection::DefaultNames => shown(&absolute(path)),
+            // Another path to the first file could rename the project.
+            _ => path.display().to_string(),
+        };
+        let files: Vec<_> = self.inputs.iter().map(input).chain([shown(target)]).collect();
         let separator = match &self.selection {
             Selection::Options => {
                 let command = Files { file: files, ..self.options.clone() }.command();

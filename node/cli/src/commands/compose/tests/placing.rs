@@ -128,10 +128,16 @@ fn unusual_names_stay_on_their_line() {
 }
 
 #[test]
-fn an_edit_is_detected_but_other_line_endings_are_not_an_edit() {
+fn an_edit_is_detected_but_other_line_endings_and_a_byte_order_mark_are_not_an_edit() {
     let text = text(&owner("shop", "b"));
     let parsed = Generated::parse(&text.replace('\n', "\r\n")).unwrap();
     assert_eq!((parsed.owner, parsed.is_edited), (owner("shop", "b"), false));
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("marked"), format!("\u{feff}{text}")).unwrap();
+    assert_eq!(
+        Content::of(&directory.path().join("marked")).generated(),
+        Generated::parse(&text).as_ref()
+    );
     for edited in [format!("name: x\n{text}"), format!("{text}name: x\n"), text.replace("db", "x")]
     {
         assert!(Generated::parse(&edited).unwrap().is_edited, "{edited}");
@@ -311,6 +317,33 @@ fn a_copied_file_is_replaced_only_if_this_host_has_a_placement() {
 }
 
 #[test]
+fn a_renamed_directory_is_refused_but_a_copy_can_be_a_new_project() {
+    let directory = tempfile::tempdir().unwrap();
+    let (old, text) = (directory.path().join("old.yml"), text(&owner("shop", "b")));
+    let mut facts = Facts { place_command: Some(String::new()), ..shop(&[("b", "web")]) };
+    facts.projects.placements[0].record.file = old.display().to_string();
+    let check = || {
+        let content = Content::Generated(Generated::parse(&text).unwrap());
+        let (target, mut plan) =
+            (Target { path: PATH.into(), content, inclusion: None }, Plan::default());
+        assignment::check_file(&facts, &target, &owner("store", "b"), &mut plan);
+        messages(plan).0
+    };
+    assert!(check().contains("COMPOSE_PROJECT_NAME=shop"));
+    fs::write(&old, &text).unwrap();
+    assert_eq!(check(), "");
+}
+
+#[test]
+fn the_containers_of_moved_and_renamed_services_are_reported() {
+    let storage = Storage { services: names("cache postgres web"), ..Storage::default() };
+    let warnings = assignment::renames::orphans(&shop(&[]), &names("db web"), &storage);
+    let [moved, renamed] = &warnings[..] else { panic!("{warnings:?}") };
+    assert!(moved.contains("of cache.") && renamed.contains("of postgres, which"), "{warnings:?}");
+    assert!(renamed.contains("--remove-orphans"));
+}
+
+#[test]
 fn each_service_is_listed_with_its_hosts_once_any_host_has_a_placement() {
     let hosts = |placed, local: Option<&str>| -> Value {
         json!(assignment::hosts(&shop(placed), local.map(names).as_ref(), &owner("shop", "b")))
@@ -345,6 +378,9 @@ fn explicit_files_must_end_with_the_override_file_even_before_it_exists() {
         Sources::find(&Files { file, ..Files::default() }).unwrap().target("shop")
     };
     let own = "compose.netnode-shop.yml";
+    let fresh = target(&["prod.yml", "compose.override.yml"]);
+    assert_eq!((fresh.path, fresh.inclusion), (path("compose.override.yml"), None));
+    assert_eq!(target(&["compose.override.yml", "prod.yml"]).path, path(own));
     for (files, is_read) in
         [(&["prod.yml"][..], false), (&["prod.yml", own], true), (&[own, "prod.yml"], false)]
     {
