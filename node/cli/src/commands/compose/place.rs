@@ -74,13 +74,8 @@ pub(super) async fn prepare(
         plan.obstacles.extend(other_file(facts, &target));
     }
     plan.obstacles.extend(held::check_data(facts, &services, dropped, &storage));
-    let orphans = storage.services.difference(&services);
-    let orphans = assignment::words(orphans.filter(|it| project.services.contains_key(*it)));
-    plan.warnings.extend((!orphans.is_empty()).then(|| {
-        format!(
-            "this host still has containers of {orphans}. To remove them, add `--remove-orphans` to `docker compose up`"
-        )
-    }));
+    plan.obstacles.extend(assignment::renames::check_links(facts, sources)?);
+    plan.warnings.extend(assignment::renames::orphans(facts, &services, &storage));
     if plan.obstacles.is_empty() {
         let text = override_file::render(project, &services, &owner, &Addresses::new());
         let (merged, _) = sources.read(Some(&text)).map_err(|why| {
