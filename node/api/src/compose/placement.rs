@@ -21,7 +21,7 @@ pub struct Placement {
     pub services: BTreeSet<String>,
     /// The services that the override file removes. Any other service can start on the host.
     pub removed: BTreeSet<String>,
-    /// The services of the project that have a profile.
+    /// The services of the project that need no container, such as those with a profile.
     pub optional: BTreeSet<String>,
     /// The names that Docker has for the project's networks.
     pub networks: BTreeSet<String>,

@@ -41,6 +41,12 @@ pub(crate) struct PlaceServices {
     /// All services that run on this host (default: the current ones)
     #[arg(value_name = "SERVICE")]
     pub(crate) services: Vec<String>,
+    /// Place the services on another host, over SSH
+    #[arg(long, value_name = "HOST", conflicts_with = "print")]
+    pub(crate) host: Option<String>,
+    /// Directory for that host's first copy of the project (default: the same path as here)
+    #[arg(long, value_name = "PATH", requires = "host")]
+    pub(crate) directory: Option<String>,
     /// Take a service off this host, even if its data is here (can be repeated)
     #[arg(long, value_name = "SERVICE")]
     pub(crate) drop: Vec<String>,
@@ -60,11 +66,105 @@ pub(crate) struct PlaceServices {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ComposeCommand {
-    /// Choose the services that `docker compose up` starts on this host
+    /// Choose the services that run on a host
     #[command(after_help = crate::help::compose::PLACE)]
     Place(PlaceServices),
+    /// Send the project's files to its hosts, and start all services in order
+    #[command(after_help = crate::help::compose::UP)]
+    Up(Up),
+    /// List the services of all hosts
+    #[command(after_help = crate::help::compose::PS)]
+    Ps,
+    /// Print the logs of services on any host
+    #[command(after_help = crate::help::compose::LOGS)]
+    Logs(Logs),
+    /// Run a command in a service's container, on any host
+    #[command(after_help = crate::help::compose::EXEC)]
+    Exec(Exec),
     #[command(flatten)]
     Change(ComposeChange),
+    /// Serve the requests of another netdbctl
+    #[command(hide = true)]
+    Agent { request: Option<String> },
+}
+
+#[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of Compose")]
+pub(crate) struct Up {
+    /// Start only these services and their dependencies
+    #[arg(value_name = "SERVICE")]
+    pub(crate) services: Vec<String>,
+    /// Pull newer images first
+    #[arg(long)]
+    pub(crate) pull: bool,
+    /// Build the images first, from each host's own checkout
+    #[arg(long)]
+    pub(crate) build: bool,
+    /// Remove the containers of services that a host no longer runs
+    #[arg(long)]
+    pub(crate) remove_orphans: bool,
+    /// Leave the containers running in the background, as always
+    #[arg(long, short)]
+    detach: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Logs {
+    /// Services (default: all)
+    #[arg(value_name = "SERVICE")]
+    pub(crate) services: Vec<String>,
+    /// Keep printing new lines
+    #[arg(long, short)]
+    pub(crate) follow: bool,
+    /// Number of lines to print from the end of each log
+    #[arg(long, short = 'n', value_name = "LINES")]
+    pub(crate) tail: Option<String>,
+    /// Print only lines after this time, such as 42m or 2027-01-02T13:23:37Z
+    #[arg(long, value_name = "TIME")]
+    pub(crate) since: Option<String>,
+    /// Print only lines before this time
+    #[arg(long, value_name = "TIME")]
+    pub(crate) until: Option<String>,
+    /// Print each line's time
+    #[arg(long, short)]
+    pub(crate) timestamps: bool,
+    // This replaces the global option, so that `-f` means `--follow` as in Compose.
+    /// Compose file (can be repeated)
+    #[arg(long, value_name = "PATH")]
+    file: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Exec {
+    /// Service name in the Compose file
+    pub(crate) service: String,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    pub(crate) command: Vec<String>,
+    /// The host to use, if the service runs on several
+    #[arg(long, value_name = "HOST")]
+    pub(crate) host: Option<String>,
+    /// The replica to use, if the service has several on its host
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) index: Option<String>,
+    /// Set an environment variable (can be repeated)
+    #[arg(long, short, value_name = "NAME=VALUE")]
+    pub(crate) env: Vec<String>,
+    /// Run the command as this user
+    #[arg(long, short)]
+    pub(crate) user: Option<String>,
+    /// Working directory in the container
+    #[arg(long, short, value_name = "PATH")]
+    pub(crate) workdir: Option<String>,
+    /// Don't allocate a terminal
+    #[arg(long, short = 'T')]
+    pub(crate) no_tty: bool,
+    /// Pass the standard input on, as always
+    #[arg(long, short)]
+    interactive: bool,
+    /// Allocate a terminal if this command has one, as by default
+    #[arg(long, short, conflicts_with = "no_tty")]
+    tty: bool,
 }
 
 /// The subcommands that need only the project's name.

@@ -3,6 +3,7 @@
 
 mod assignment;
 mod change;
+mod deploy;
 mod differences;
 mod docker;
 mod held;
@@ -12,6 +13,7 @@ mod pins;
 mod place;
 mod placement;
 mod plan;
+mod ps;
 mod sources;
 #[cfg(test)]
 mod tests;
@@ -20,7 +22,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::shell_word,
+    compose::{Projects, shell_word},
     error::Code,
     networks::CreateNetwork,
 };
@@ -28,13 +30,14 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::{
+    deploy::hosts::Cluster,
     plan::{Action, Facts, OverrideFile, Plan},
     sources::Sources,
 };
 use super::print_json;
 use crate::{
     Io,
-    args::compose::{Compose, ComposeCommand},
+    args::compose::{Compose, ComposeCommand, PlaceServices},
     failure::Failure,
     text,
 };
@@ -46,22 +49,62 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CREATE_RETRIES: usize = 5;
 
 pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
-    let projects = client.projects().await?;
+    if let Some(ComposeCommand::Agent { request }) = &options.command {
+        return deploy::agent::run(request.as_deref(), client, io).await;
+    }
+    let cluster = Cluster::read(client).await?;
     if options.dry_run {
         writeln!(io.err, "This is a dry run, so nothing is changed.")?;
     }
-    let request = match &options.command {
-        None => None,
-        Some(ComposeCommand::Place(request)) => Some(request),
+    let project = || project_name(&options, &cluster);
+    match &options.command {
+        Some(ComposeCommand::Up(up)) => deploy::up::run((&options, up), (client, &cluster), io),
+        Some(ComposeCommand::Ps) => ps::run(&project()?, &cluster.projects, options.json, io),
+        Some(ComposeCommand::Logs(logs)) => {
+            deploy::logs::run((&project()?, logs), (client, &cluster), io)
+        }
+        Some(ComposeCommand::Exec(_)) if options.dry_run => project().map(drop),
+        Some(ComposeCommand::Exec(exec)) => {
+            deploy::exec::run((&project()?, exec), (client, &cluster), io)
+        }
+        Some(ComposeCommand::Place(request)) => {
+            match request.host.as_deref().filter(|it| !cluster.is_self(it)) {
+                Some(host) => deploy::place::run((&options, request, host), (client, &cluster), io),
+                None => update(&options, Some(request), (client, cluster.projects), io).await,
+            }
+        }
         Some(ComposeCommand::Change(change)) => {
-            let result = change::run(client, &options, change, &projects).await?;
-            return if options.json {
+            let result = change::run(client, &options, change, &cluster.projects).await?;
+            if options.json {
                 print_json(io, &json!({ "result": result }))
             } else {
                 print(io, &result)
-            };
+            }
         }
-    };
+        _ => update(&options, None, (client, cluster.projects), io).await,
+    }
+}
+
+/// The project of a command that needs none of its files. Compose is asked only if this directory has no placement.
+fn project_name(options: &Compose, cluster: &Cluster) -> Result<String, Failure> {
+    let files = &options.files;
+    let is_plain = files.file.is_empty()
+        && files.env_file.is_empty()
+        && std::env::vars_os().all(|it| !it.0.as_encoded_bytes().starts_with(b"COMPOSE_"));
+    let placed = cluster.project_in(files.directory().as_ref()).filter(|_| is_plain);
+    match files.project_name.as_deref().or(placed) {
+        Some(name) => Ok(name.to_owned()),
+        None => Ok(Sources::find(files)?.read(None)?.0.name),
+    }
+}
+
+/// Creates this host's networks, and places its services or updates their placement.
+async fn update(
+    options: &Compose,
+    request: Option<&PlaceServices>,
+    (client, projects): (&Client, Projects),
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     let sources = Sources::find(&options.files)?;
     let (project, unread_profiles) = sources.read(None)?;
     let mut facts = Facts {
@@ -98,7 +141,7 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         let text = pending.save(client, &facts, &mut plan, options.dry_run).await?;
         printed = request.is_some_and(|it| it.print && !options.json).then_some(text);
     }
-    report(io, &options, &facts, plan, printed)
+    report(io, options, &facts, plan, printed)
 }
 
 /// Adds the refusals and warnings about behaviour that differs from Docker's bridge.
@@ -302,10 +345,8 @@ fn print_hosts(
             "\n`docker compose up` starts all services on this host. To choose its services, run:"
         )?;
     } else if plan.hosts.values().any(BTreeSet::is_empty) {
-        writeln!(
-            io.out,
-            "\nTo place the remaining services, name all services of their host there:"
-        )?;
+        writeln!(io.out, "\nTo place the remaining services, name all services of their host:")?;
+        return print(io, &format!("  netdbctl {compose} place --host HOST SERVICE..."));
     } else {
         return Ok(());
     }

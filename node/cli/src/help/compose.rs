@@ -1,25 +1,64 @@
 //! The help texts of `netdbctl compose`.
 
 pub(crate) const COMPOSE: &str = "\
-Creates the project's networks in the cluster, and adds them to Docker on this
-host. It starts no containers. Start with `place` on each host. After you update
-the Compose file, run this command to update the networks and the override file,
-and to see the host of each service.
+Divides a Compose project between hosts. Choose each host's services with
+`place`, and start them all with `up`.
+
+Without a subcommand, it only updates this host's networks and override file
+after an edit, for a plain `docker compose up`.
 
 Examples:
-  netdbctl compose place database redis && docker compose up -d
-  netdbctl compose && docker compose up -d
-  netdbctl compose -f compose.prod.yml --dry-run";
+  netdbctl compose place database redis
+  netdbctl compose place --host beta server
+  netdbctl compose up
+  netdbctl compose && docker compose up -d";
 
 pub(crate) const PLACE: &str = "\
-Creates the project's networks, records this host's services, and writes an
-override file that removes all other services. The list replaces the previous
-one. This command requires Docker Compose 2.26 or later.
+Creates the project's networks, records a host's services, and writes an
+override file that removes all other services there. The list replaces the
+previous one. With --host, the project's files are first sent over SSH. This
+command requires Docker Compose 2.26 or later.
 
 Examples:
-  netdbctl compose place database redis && docker compose up -d
+  netdbctl compose place database redis
+  netdbctl compose place --host beta server
   netdbctl compose place --drop redis
   netdbctl compose place server --print";
+
+pub(crate) const UP: &str = "\
+Sends the Compose files, environment files, configs, secrets and read-only
+mounts over SSH, but never a path that a service can write. It then runs Compose
+on each host in the order of `depends_on`, and restarts the services whose
+mounted files have changed. If a service fails or a host is off, the services
+that depend on it stay as they are. Repeat the command to finish.
+
+Examples:
+  netdbctl compose up
+  netdbctl compose up --pull
+  netdbctl compose up server --dry-run";
+
+pub(crate) const PS: &str = "\
+Shows each service's host and state, without SSH. FILES tells whether the host
+runs the latest version that `netdbctl compose up` has sent.
+
+Examples:
+  netdbctl compose ps
+  netdbctl compose -p shop ps --json";
+
+pub(crate) const LOGS: &str = "\
+Runs `docker compose logs` over SSH. If several hosts are involved, each line
+begins with the name of its host.
+
+Examples:
+  netdbctl compose logs -f --tail 20
+  netdbctl compose logs database";
+
+pub(crate) const EXEC: &str = "\
+Runs `docker compose exec` over SSH, and exits with the program's exit code.
+
+Examples:
+  netdbctl compose exec database psql
+  netdbctl compose exec database pg_dump shop";
 
 pub(crate) const UNDO: &str = "\
 Stop the project's containers first. The last host also removes the networks

@@ -29,12 +29,7 @@ pub(super) fn choose(
     let Some(PlaceServices { services, drop, .. }) = request else { return Ok(current.cloned()) };
     let is_known = |name: &&String| project.services.contains_key(*name);
     let all = words(project.services.keys());
-    if let Some(name) = services.iter().chain(drop).find(|it| !is_known(it)) {
-        return Err(Failure::NotFound(format!(
-            "project {} has no service {name}. Its services are: {all}",
-            project.name
-        )));
-    }
+    check_names(project, services.iter().chain(drop))?;
     if let Some(name) = services.iter().find(|it| drop.contains(it)) {
         return Err(Failure::Usage(format!("service {name} can't be both placed and dropped")));
     }
@@ -47,6 +42,20 @@ pub(super) fn choose(
         Failure::Usage(format!("name the services that run on this host. The project has: {all}"))
     })?;
     Ok(Some(current.iter().filter(|it| is_known(it) && !drop.contains(it)).cloned().collect()))
+}
+
+pub(super) fn check_names<'a>(
+    project: &Project,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Result<(), Failure> {
+    match names.into_iter().find(|it| !project.services.contains_key(*it)) {
+        Some(name) => Err(Failure::NotFound(format!(
+            "project {} has no service {name}. Its services are: {}",
+            project.name,
+            words(project.services.keys())
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Without service names, `place` changes the existing placement, and so keeps its `--print`. With `--drop`, it also keeps
@@ -117,15 +126,20 @@ pub(super) fn command(
 /// Checks the output of `docker compose version --short`. A development build has no number, and is accepted.
 pub(super) fn check_version(version: &str) -> Result<(), String> {
     let version = version.trim();
-    let mut numbers = version.trim_start_matches('v').split('.').map(|it| it.parse::<u32>().ok());
     let (major, minor) = OLDEST_COMPOSE;
-    match numbers.next().flatten().zip(numbers.next().flatten()) {
+    match version_of(version) {
         Some(found) if found < OLDEST_COMPOSE => Err(format!(
             "placing services requires Docker Compose {major}.{minor} or later, but this host has {version}. Upgrade \
              Compose"
         )),
         _ => Ok(()),
     }
+}
+
+/// The major and minor number in the output of `docker compose version --short`.
+pub(super) fn version_of(text: &str) -> Option<(u32, u32)> {
+    let mut numbers = text.trim().trim_start_matches('v').split('.').map(|it| it.parse().ok());
+    numbers.next()?.zip(numbers.next()?)
 }
 
 /// Checks that the override file belongs to this host and project, or may be replaced.

@@ -63,16 +63,21 @@ impl Files {
     pub(super) fn linked_directory(&self) -> PathBuf {
         let of_file = || Path::new(self.file.first()?).parent();
         let given = self.project_directory.as_deref().map(Path::new).or_else(of_file);
-        let mut path = PathBuf::new();
-        for part in working_directory().join(given.unwrap_or(Path::new(""))).components() {
-            if part == Component::ParentDir {
-                path.pop();
-            } else {
-                path.push(part);
-            }
-        }
-        path
+        linked(given.unwrap_or(Path::new("")))
     }
+}
+
+/// Makes a path absolute, and removes `.` and `..` without following symbolic links, as Compose does.
+pub(super) fn linked(given: &Path) -> PathBuf {
+    let mut path = if given.is_absolute() { PathBuf::new() } else { working_directory() };
+    for part in given.components() {
+        match part {
+            Component::ParentDir => drop(path.pop()),
+            Component::CurDir => {}
+            part => path.push(part),
+        }
+    }
+    path
 }
 
 /// The working directory with the symbolic links through which the shell has entered it.

@@ -13,7 +13,10 @@ use netnode_api::{
     compose::{BRIDGE_NAME_OPTION, DockerDefaults, PROJECT_LABEL},
     networks::{ANY_IPV4_SUBNET, CreateNetwork, is_ignored_option},
 };
-use serde::{Deserialize, Deserializer, de::Error};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, IgnoredAny},
+};
 use serde_json::Value;
 
 /// Compose uses an existing network that has this label. Without Compose's project label, `down` keeps the network.
@@ -63,6 +66,8 @@ pub(super) struct DocumentUse {
 pub(super) struct Build {
     /// An absolute path or a URL.
     pub(super) context: String,
+    /// A path that is relative to the context, or empty for an inline Dockerfile.
+    pub(super) dockerfile: String,
     /// Further names of the image.
     pub(super) tags: Vec<String>,
 }
@@ -84,6 +89,9 @@ pub(super) struct Service {
     pub(super) labels: BTreeMap<String, String>,
     pub(super) depends_on: BTreeMap<String, Dependency>,
     pub(super) profiles: Vec<String>,
+    scale: Option<u64>,
+    deploy: Deploy,
+    provider: Option<IgnoredAny>,
     pub(super) use_api_socket: bool,
     pub(super) networks: BTreeMap<String, Option<Attachment>>,
     pub(super) network_mode: String,
@@ -95,7 +103,19 @@ pub(super) struct Service {
     pub(super) volumes_from: Vec<String>,
 }
 
+#[derive(Debug, Default, Deserialize)]
+struct Deploy {
+    replicas: Option<u64>,
+}
+
 impl Service {
+    /// Whether `docker compose up` may create no container for it.
+    pub(super) fn is_optional(&self) -> bool {
+        !self.profiles.is_empty()
+            || self.scale.or(self.deploy.replicas) == Some(0)
+            || self.provider.is_some()
+    }
+
     pub(super) fn is_in_host_mode(&self) -> bool {
         self.network_mode == "host"
     }
@@ -291,6 +311,12 @@ impl Project {
         let bare = |image: &str| Some(image.rsplit('/').next()?.split([':', '@']).next()?.into());
         let services = self.services.iter();
         services.map(|(name, it)| (name.clone(), bare(&it.image).unwrap_or_default())).collect()
+    }
+
+    /// Reduces the images' names to those in [`Self::identity`], so that an update doesn't change this model.
+    pub(super) fn forget_tags(&mut self) {
+        let bare = self.identity().into_values();
+        self.services.values_mut().zip(bare).for_each(|(service, bare)| service.image = bare);
     }
 
     pub(super) fn fixed_addresses(&self, network: &str) -> Vec<IpAddr> {

@@ -133,7 +133,7 @@ impl Pending {
         let Self { owner, services, has_no_pins, is_ordered, target, inputs } = self;
         let previous = facts.projects.own_placement(&owner.project);
         let file = target.as_ref().map_or_default(|it| it.path.display().to_string());
-        let optional = facts.project.services.iter().filter(|(_, it)| !it.profiles.is_empty());
+        let optional = facts.project.services.iter().filter(|(_, it)| it.is_optional());
         let row = Placement {
             project: owner.project.clone(),
             services: services.clone(),

@@ -140,6 +140,15 @@ impl<'a> Sources<'a> {
         Ok(Self { options, selection, directory, inputs, generated, ends_with_generated })
     }
 
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// The project's own files, in the order in which Compose merges them.
+    pub(super) fn inputs(&self) -> &[PathBuf] {
+        &self.inputs
+    }
+
     /// The directory after which Compose may have named the project, unless the user has passed a name.
     pub(super) fn naming_directory(&self) -> Option<&Path> {
         self.options.project_name.is_none().then_some(&self.directory)

@@ -1,0 +1,139 @@
+//! `netdbctl compose agent`, the hidden command that answers the requests of a command on any host.
+//!
+//! It has the privileges of the user who has logged in, and ends with its standard input.
+
+mod checkout;
+mod containers;
+mod output;
+mod paths;
+mod services;
+
+use std::{env, io, os::unix::process::CommandExt, process::Command};
+
+use data_encoding::HEXLOWER;
+use netnode_api::client::{Client, ClientError};
+use nix::{
+    errno::Errno,
+    unistd::{AccessFlags, Uid, access},
+};
+use serde::Serialize;
+
+use self::{checkout::Checkout, output::Lines, services::Services};
+use super::messages::{Execution, Greeting, PROTOCOL, Reply, Request};
+use crate::{Io, failure::Failure};
+
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+
+pub(in crate::commands::compose) async fn run(
+    argument: Option<&str>,
+    client: &Client,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let status = client.status().await;
+    let is_denied = matches!(&status, Err(ClientError::Unreachable { source, .. })
+        if source.kind() == io::ErrorKind::PermissionDenied);
+    let lacks_docker = env::var_os("DOCKER_HOST").is_none()
+        && access(DOCKER_SOCKET, AccessFlags::W_OK) == Err(Errno::EACCES);
+    if (is_denied || lacks_docker) && !Uid::effective().is_root() {
+        return Err(become_root(argument));
+    }
+    let status = status?;
+    if let Some(argument) = argument {
+        return Err(execute(argument, &status.node));
+    }
+    // The login shell's startup files may have left a line unfinished.
+    writeln!(io.out)?;
+    let greeting =
+        Greeting { netdbctl_protocol: PROTOCOL, host_id: status.node.clone(), host: status.name };
+    send(io, &greeting)?;
+    let mut agent = Agent { client, host_id: status.node, copy: None, services: None };
+    let mut line = String::new();
+    while io.input.read_line(&mut line)? > 0 {
+        let request = serde_json::from_str(&std::mem::take(&mut line))?;
+        // A step that has begun is completed even if the command has gone, so that no service stays down.
+        let reply = agent.handle(request, &mut |line| drop(send(io, &Reply::Line(line)))).await;
+        send(io, &reply.unwrap_or_else(|it| Reply::Failed(it.to_string())))?;
+    }
+    Ok(())
+}
+
+fn send(io: &mut Io<'_>, message: &impl Serialize) -> Result<(), Failure> {
+    writeln!(io.out, "{}", serde_json::to_string(message)?)?;
+    Ok(io.out.flush()?)
+}
+
+/// Replaces this process. Returns only if that fails.
+fn become_root(argument: Option<&str>) -> Failure {
+    let sudo = |options: &[&str]| {
+        let mut command = Command::new("sudo");
+        command.arg("-n").args(options).arg(env::current_exe().unwrap_or("netdbctl".into()));
+        command.args(["compose", "agent"]).args(argument);
+        command
+    };
+    if sudo(&["-l"]).output().is_ok_and(|it| it.status.success()) {
+        let _ = sudo(&[]).exec();
+    }
+    Failure::Failed(format!(
+        "user {} can't use netnode and Docker, and `sudo -n netdbctl` fails. Log in as root, allow that command without \
+         a password, or add the user to the group docker and to netnode's `socket_group`",
+        env::var("USER").unwrap_or_else(|_| Uid::current().to_string())
+    ))
+}
+
+/// Replaces this process. Returns only if that fails.
+fn execute(argument: &str, host_id: &str) -> Failure {
+    let bytes = HEXLOWER.decode(argument.as_bytes()).unwrap_or_default();
+    match serde_json::from_slice::<Execution>(&bytes) {
+        Ok(it) if it.host_id == host_id => {
+            let error = output::docker_without_files(&it.words).exec();
+            Failure::Failed(format!("can't run docker: {error}"))
+        }
+        _ => Failure::Failed("the request is meant for another host or release".into()),
+    }
+}
+
+struct Agent<'a> {
+    client: &'a Client,
+    host_id: String,
+    copy: Option<Checkout>,
+    services: Option<Services>,
+}
+
+impl Agent<'_> {
+    async fn handle(&mut self, request: Request, lines: Lines<'_>) -> Result<Reply, Failure> {
+        let Self { client, host_id, copy, services } = self;
+        Ok(match (request, copy.as_mut(), services.as_mut()) {
+            (Request::Logs(words), ..) => {
+                output::follow(&mut output::docker_without_files(&words), lines)?;
+                Reply::Done
+            }
+            (Request::Inspect(inspection), None, _) => {
+                let (opened, inventory) = Checkout::open(&inspection, client.socket(), lines)?;
+                *copy = Some(opened);
+                Reply::Inventory(inventory)
+            }
+            (Request::Write(update), Some(copy), _) => {
+                copy.write(update, lines)?;
+                Reply::Done
+            }
+            (Request::Place(words), Some(copy), _) => {
+                Reply::Placed(copy.netdbctl(&words, lines).inspect_err(|_| copy.withdraw())?)
+            }
+            (Request::Prepare(preparation), Some(copy), _) => {
+                *services = Some(Services::prepare(preparation, copy, client, lines).await?);
+                Reply::Done
+            }
+            (Request::Start(batch), Some(copy), Some(services)) => {
+                Reply::Outcomes(services.start(&batch, copy, client, lines).await?)
+            }
+            (Request::Await(names), _, Some(services)) => {
+                Reply::Outcomes(services.reached(&names, client).await?)
+            }
+            (Request::Finish(is_complete), Some(copy), Some(services)) => {
+                services.finish(is_complete, copy, (client, host_id)).await?;
+                Reply::Done
+            }
+            _ => return Err(Failure::Failed("the agent got a request out of order".into())),
+        })
+    }
+}

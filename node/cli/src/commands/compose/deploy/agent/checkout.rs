@@ -1,0 +1,313 @@
+//! This host's copy of a project: its lock, its files and their records.
+//!
+//! A file is replaced atomically, and the records are saved afterwards. After an interruption, the next command finds
+//! the file equal to the sender's, and only adds the record.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    fs::{self, DirBuilder, File, TryLockError},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, MetadataExt, fchown, lchown},
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use data_encoding::BASE64;
+use netnode_api::{
+    compose::{Placement, Revision},
+    files::{self, Fsync},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    super::{
+        STATE_DIRECTORY,
+        messages::{Action, Directory, Inspection, Inventory, Update},
+        variables::{self, command_in},
+        versions::{Found, Record, Stamp},
+    },
+    containers,
+    output::Lines,
+    paths::{self, PRIVATE_DIRECTORY},
+};
+use crate::failure::Failure;
+
+/// How long to wait for another command, such as an interrupted one that completes its step.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a deletion is remembered for the hosts that are off.
+const DELETION_LIFETIME_US: i64 = 90 * 24 * 3600 * 1_000_000;
+const STATE_FILE: &str = "deployment.json";
+
+/// It has digests of secrets, so only the directory's owner can read it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct State {
+    pub(super) revision: Option<Revision>,
+    pub(super) files: BTreeMap<PathBuf, Record>,
+    /// A digest of the inputs and results of the last `netdbctl compose`.
+    pub(super) prepared: String,
+    /// For each service, a digest of the inputs and results of its last `docker compose up`.
+    pub(super) started: BTreeMap<String, String>,
+}
+
+pub(super) struct Checkout {
+    directory: PathBuf,
+    compose: Vec<String>,
+    socket: PathBuf,
+    lock: Option<File>,
+    pub(super) state: State,
+    saved: State,
+    /// The containers that the project had when the copy was opened.
+    pub(super) container_ids: Vec<String>,
+    /// The real location of each inspected path, and its stamp at that time.
+    inspected: BTreeMap<PathBuf, (PathBuf, Option<Stamp>)>,
+    /// The paths that didn't exist before, with parents first.
+    created: Vec<PathBuf>,
+}
+
+impl Checkout {
+    pub(super) fn open(
+        request: &Inspection,
+        socket: &Path,
+        lines: Lines<'_>,
+    ) -> Result<(Self, Inventory), Failure> {
+        let real = paths::resolve(&request.directory);
+        let lock = real.exists().then(|| lock(&real, lines)).transpose()?;
+        // Compose must get the path through which it has seen the project, or it would recreate the containers.
+        let listed = containers::list(&request.project)?;
+        let mut known = listed.values().chain([&request.sender_directory]);
+        let directory = known.find(|it| paths::resolve(it) == real).unwrap_or(&request.directory);
+        let state = read_state(&real)?;
+        let mut inventory = Inventory { revision: state.revision.clone(), ..Inventory::default() };
+        let mut inspected = BTreeMap::new();
+        let recorded = state.files.keys().map(|it| (it, &false));
+        for (path, is_followed) in BTreeMap::from_iter(recorded.chain(&request.paths)) {
+            let location = paths::locate(&real, path, *is_followed);
+            let stamp = paths::stamp(&location).map_err(|it| failed("read", &location, &it))?;
+            let (record, is_outside) =
+                (state.files.get(path).cloned(), !location.starts_with(&real));
+            if stamp.is_some() || record.is_some() || is_outside {
+                inventory
+                    .files
+                    .insert(path.clone(), Found { stamp: stamp.clone(), record, is_outside });
+            }
+            inspected.insert(path.clone(), (location, stamp));
+        }
+        inventory.directory = real.metadata().ok().map(|it| Directory {
+            user: it.uid(),
+            mode: it.mode() & 0o7777,
+            is_public: real.ancestors().all(|it| it.metadata().is_ok_and(|it| it.mode() & 1 != 0)),
+        });
+        let exists = |it: &&PathBuf| directory.join(it).exists();
+        inventory.probes = request.probes.iter().filter(exists).cloned().collect();
+        inventory.images =
+            containers::images(&request.images.iter().collect())?.into_keys().collect();
+        let mut env_files: BTreeSet<_> =
+            variables::env_files(&request.compose).map(|it| &**it).collect();
+        env_files.extend(env_files.is_empty().then_some(".env"));
+        if request.asks_for_profiles && env_files.iter().all(|it| directory.join(it).is_file()) {
+            inventory.profiles = Some(variables::profiles(directory, &request.compose)?);
+        }
+        let copy = Self {
+            directory: directory.clone(),
+            compose: request.compose.clone(),
+            socket: socket.to_owned(),
+            lock,
+            saved: state.clone(),
+            state,
+            container_ids: listed.keys().cloned().collect(),
+            inspected,
+            created: Vec::new(),
+        };
+        Ok((copy, inventory))
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub(super) fn options(&self) -> &[String] {
+        &self.compose
+    }
+
+    /// `docker compose`, with the options that select the project.
+    pub(super) fn compose(&self) -> Command {
+        let mut command = command_in(&self.directory, "docker");
+        command.args(&self.compose);
+        command
+    }
+
+    /// Runs `netdbctl compose` with further words, passes its warnings on, and returns its output.
+    pub(super) fn netdbctl(&self, words: &[String], lines: Lines<'_>) -> Result<String, Failure> {
+        let done = env::current_exe().and_then(|program| {
+            let mut command = command_in(&self.directory, program);
+            command.env(netnode_api::SOCKET_VARIABLE, &self.socket);
+            command.args(&self.compose).args(words).output()
+        });
+        let done = done.map_err(|it| Failure::Failed(format!("can't run netdbctl: {it}")))?;
+        let said = String::from_utf8_lossy(&done.stderr);
+        let (warnings, error) = said.split_once("netdbctl: error: ").unwrap_or((&said, ""));
+        warnings
+            .lines()
+            .filter(|it| it.starts_with("warning: "))
+            .for_each(|it| lines(it.to_owned()));
+        if done.status.success() {
+            return Ok(String::from_utf8_lossy(&done.stdout).into());
+        }
+        let why = if error.is_empty() { &said } else { error };
+        Err(Failure::Failed(format!("in {}: {}", self.directory.display(), why.trim())))
+    }
+
+    pub(super) fn write(&mut self, update: Update, lines: Lines<'_>) -> Result<(), Failure> {
+        if self.lock.is_none() {
+            let created = paths::create_project_directory(&self.directory, update.mode);
+            self.created = created.map_err(|it| failed("create", &self.directory, &it))?;
+            self.lock = Some(lock(&self.directory, lines)?);
+        }
+        let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
+        let is_first = self.state.files.is_empty();
+        let now_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let now_us = now_us.try_into().unwrap_or(i64::MAX);
+        let mut moved: Option<PathBuf> = None;
+        for (path, change) in update.changes {
+            let Some((location, before)) = self.inspected.get(&path).cloned() else { continue };
+            let read = || paths::stamp(&location).map_err(|it| failed("read", &location, &it));
+            let mut stamp = before.clone();
+            if change.action != Action::Keep {
+                let has_moved = moved.as_ref().is_some_and(|it| path.starts_with(it));
+                let found = read()?;
+                if found != before && !has_moved {
+                    return Err(failed("replace", &location, &"it has just been changed"));
+                }
+                let kept_kind = match &change.action {
+                    Action::Put { stamp, .. } => Some(stamp.kind),
+                    _ => None,
+                };
+                if found.as_ref().is_some_and(|it| Some(it.kind) != kept_kind) {
+                    let aside = self.set_aside(&path, &location, now_us)?;
+                    lines(format!("moved {} to {}", path.display(), aside.display()));
+                    moved = Some(path.clone());
+                }
+                if let Action::Put { stamp, follows_directory, content } = &change.action {
+                    let mut stamp = stamp.clone();
+                    if *follows_directory {
+                        (stamp.user, stamp.group) = (owner.uid(), owner.gid());
+                    }
+                    let content = BASE64
+                        .decode(content.as_bytes())
+                        .map_err(|_| io::ErrorKind::InvalidData.into());
+                    let put = content.and_then(|it| paths::put(&location, &stamp, &it));
+                    put.map_err(|it| failed("write", &location, &it))?;
+                    self.created.extend(before.is_none().then(|| location.clone()));
+                }
+                stamp = read()?;
+            }
+            let unchanged = self.state.files.get(&path).filter(|it| it.stamp == stamp);
+            // Without earlier records, a later `ctime` may come from a backup or a `chown`, and isn't worth a restart.
+            let changed_us = match (unchanged, location.symlink_metadata()) {
+                (Some(record), _) => record.changed_us,
+                _ if is_first => Placement::modified_us(&location).unwrap_or(0).min(now_us),
+                (None, Ok(it)) => it.ctime() * 1_000_000 + it.ctime_nsec() / 1000,
+                (None, Err(_)) => now_us,
+            };
+            let (versions, is_read_by_compose) = (change.versions, change.is_read_by_compose);
+            self.state
+                .files
+                .insert(path, Record { stamp, versions, is_read_by_compose, changed_us });
+        }
+        let oldest_us = now_us.saturating_sub(DELETION_LIFETIME_US);
+        self.state.files.retain(|_, it| it.stamp.is_some() || it.changed_us > oldest_us);
+        self.state.revision = Some(update.revision);
+        self.save()
+    }
+
+    /// Moves a path that another host has deleted out of the containers' sight. Returns its new place.
+    fn set_aside(&self, path: &Path, location: &Path, now_us: i64) -> Result<PathBuf, Failure> {
+        let aside = Path::new(STATE_DIRECTORY).join(format!("removed-{now_us}")).join(path);
+        let target = self.directory.join(&aside);
+        let moved = self.state_directory().and_then(|_| {
+            fs::create_dir_all(target.parent().unwrap_or(&target))?;
+            fs::rename(location, &target)
+        });
+        moved.map(|()| aside).map_err(|it| failed("move", location, &it))
+    }
+
+    /// Removes a copy that this command has created. Without a placement, it would let every service start here.
+    pub(super) fn withdraw(&mut self) {
+        let real = paths::resolve(&self.directory);
+        if self.created.iter().any(|it| paths::resolve(it) == real) {
+            let _ = fs::remove_dir_all(real.join(STATE_DIRECTORY));
+            for path in self.created.drain(..).rev() {
+                // A directory stays if it has the override file, or anything else of another origin.
+                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
+            }
+        }
+    }
+
+    fn state_directory(&self) -> io::Result<PathBuf> {
+        let (path, owner) = (self.directory.join(STATE_DIRECTORY), self.directory.metadata()?);
+        if !path.join(".gitignore").exists() {
+            DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(&path)?;
+            // Only root can change the owner.
+            let _ = lchown(&path, Some(owner.uid()), Some(owner.gid()));
+            fs::write(path.join(".gitignore"), "*\n")?;
+        }
+        Ok(path)
+    }
+
+    pub(super) fn save(&mut self) -> Result<(), Failure> {
+        if self.state == self.saved {
+            return Ok(());
+        }
+        let options = files::Options { fsync: Fsync::File, mode: 0o600, is_directory_shared: true };
+        let written = self.state_directory().and_then(|directory| {
+            let owner = directory.metadata()?;
+            files::replace_with(&directory.join(STATE_FILE), options, |file| {
+                let _ = fchown(&*file, Some(owner.uid()), Some(owner.gid()));
+                file.write_all(&serde_json::to_vec(&self.state)?)
+            })
+        });
+        written.map_err(|it| failed("write to", &self.directory.join(STATE_DIRECTORY), &it))?;
+        self.saved.clone_from(&self.state);
+        Ok(())
+    }
+}
+
+fn read_state(directory: &Path) -> Result<State, Failure> {
+    let path = directory.join(STATE_DIRECTORY).join(STATE_FILE);
+    match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(State::default()),
+        Err(error) => Err(failed("read", &path, &error)),
+        // Without records, a file that differs is never overwritten, so deleting them is safe.
+        Ok(bytes) => serde_json::from_slice(&bytes)
+            .map_err(|it| failed("read", &path, &format!("{it}. Delete that file"))),
+    }
+}
+
+fn lock(directory: &Path, lines: Lines<'_>) -> Result<File, Failure> {
+    let file = File::open(directory).map_err(|it| failed("open", directory, &it))?;
+    let (start, mut is_told) = (Instant::now(), false);
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(failed("lock", directory, &error)),
+            Err(_) if start.elapsed() >= LOCK_TIMEOUT => {
+                let why =
+                    "another `netdbctl compose` is deploying it. Try again when that has ended";
+                return Err(failed("lock", directory, &why));
+            }
+            Err(_) => thread::sleep(LOCK_INTERVAL),
+        }
+        if !std::mem::replace(&mut is_told, true) {
+            lines("waiting for another `netdbctl compose` to end".into());
+        }
+    }
+}
+
+fn failed(verb: &str, path: &Path, why: &dyn std::fmt::Display) -> Failure {
+    Failure::Failed(format!("failed to {verb} {}: {why}", path.display()))
+}

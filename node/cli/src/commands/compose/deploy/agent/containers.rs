@@ -1,0 +1,179 @@
+//! Reads the state of a project's containers, and judges it as Compose does.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    process::Command,
+    time::UNIX_EPOCH,
+};
+
+use netnode_lifecycle::docker::{COMPOSE_PROJECT, or_default};
+use serde::Deserialize;
+
+use super::super::{
+    super::{docker, sources},
+    messages::{Goal, Outcome},
+};
+use crate::failure::Failure;
+
+/// The containers of each service.
+pub(super) type Containers = BTreeMap<String, Vec<Container>>;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Container {
+    pub(super) id: String,
+    /// The ID of its image.
+    pub(super) image: String,
+    pub(super) state: State,
+    pub(super) config: Config,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) mounts: Vec<Mount>,
+    network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct State {
+    pub(super) status: String,
+    pub(super) started_at: String,
+    exit_code: i64,
+    health: Option<Health>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Health {
+    status: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Config {
+    /// The name of its image.
+    pub(super) image: String,
+    #[serde(deserialize_with = "or_default")]
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Mount {
+    pub(super) source: PathBuf,
+    pub(super) destination: PathBuf,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkSettings {
+    #[serde(deserialize_with = "or_default")]
+    networks: BTreeMap<String, Attachment>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct Attachment {
+    #[serde(default, rename = "EndpointID")]
+    endpoint: String,
+}
+
+impl Container {
+    pub(super) fn is_running(&self) -> bool {
+        self.state.status == "running"
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.state.health.as_ref().is_some_and(|it| it.status == "healthy")
+    }
+
+    /// The time of its last start, in microseconds since the Unix epoch.
+    pub(super) fn started_us(&self) -> Option<i64> {
+        let time = humantime::parse_rfc3339(&self.state.started_at).ok()?;
+        time.duration_since(UNIX_EPOCH).ok()?.as_micros().try_into().ok()
+    }
+
+    /// Docker's IDs of its endpoints.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = &str> {
+        let all = self.network_settings.networks.values().map(|it| it.endpoint.as_str());
+        all.filter(|it| !it.is_empty())
+    }
+
+    /// Whether the container has reached a goal or has missed it, or `None` while that is open.
+    fn outcome(&self, goal: Goal) -> Option<Outcome> {
+        let State { status, exit_code, health, .. } = &self.state;
+        let health = health.as_ref().map(|it| it.status.as_str());
+        let why = match (goal, status.as_str(), health) {
+            (Goal::Started, ..) | (Goal::Healthy, "running", Some("healthy")) => None,
+            (Goal::Completed, "exited", _) if *exit_code == 0 => None,
+            (Goal::Completed, "running" | "restarting", _)
+            | (Goal::Healthy, "running", Some("starting")) => return None,
+            (_, "exited" | "restarting", _) => Some(format!("it exited with code {exit_code}")),
+            (_, "running", None) => {
+                Some("another service waits until it is healthy, but it has no health check".into())
+            }
+            (_, "running", Some(state)) | (_, state, _) => Some(format!("it is {state}")),
+        };
+        Some(why.map_or(Outcome::Reached, Outcome::Failed))
+    }
+}
+
+/// Whether all containers of a service have reached a goal or one has missed it, or `None` while that is open.
+pub(super) fn outcome(containers: &[Container], goal: Goal) -> Option<Outcome> {
+    let outcomes: Vec<_> = containers.iter().map(|it| it.outcome(goal)).collect();
+    let failed = outcomes.iter().flatten().find(|it| **it != Outcome::Reached).cloned();
+    failed.or_else(|| outcomes.iter().all(Option::is_some).then_some(Outcome::Reached))
+}
+
+/// The IDs of a project's containers, each with the directory in which Compose has created it.
+pub(super) fn list(project: &str) -> Result<BTreeMap<String, PathBuf>, Failure> {
+    let (of_project, regular) =
+        (format!("label={COMPOSE_PROJECT}={project}"), "label=com.docker.compose.oneoff=False");
+    let format = format!("{{{{.ID}}}}\t{{{{.Label \"{COMPOSE_PROJECT}.working_dir\"}}}}");
+    let words = ["ps", "--all", "--filter", &of_project, "--filter", regular, "--format", &format];
+    let listed = docker::run(&words)?;
+    let rows = listed.lines().filter_map(|it| it.split_once('\t'));
+    Ok(rows.map(|(id, directory)| (id.into(), directory.into())).collect())
+}
+
+/// Omits the containers that have been removed meanwhile.
+pub(super) fn inspect<'a>(ids: impl Iterator<Item = &'a String>) -> Result<Containers, Failure> {
+    let (ids, mut all) = (Vec::from_iter(ids), Containers::new());
+    if ids.is_empty() {
+        return Ok(all);
+    }
+    let mut found: Vec<Container> = sources::parse(&inspected("container", &ids)?)?;
+    found.sort_by(|left, right| left.id.cmp(&right.id));
+    for container in found {
+        if let Some(service) = container.config.labels.get("com.docker.compose.service") {
+            all.entry(service.clone()).or_default().push(container);
+        }
+    }
+    Ok(all)
+}
+
+/// The IDs of the images with these names, as far as they exist.
+pub(super) fn images(names: &BTreeSet<&String>) -> Result<BTreeMap<String, String>, Failure> {
+    #[derive(Deserialize)]
+    struct Image {
+        #[serde(rename = "Id")]
+        id: String,
+    }
+    let names = Vec::from_iter(names.iter().copied());
+    if names.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let found: Vec<Image> = sources::parse(&inspected("image", &names)?)?;
+    if found.len() == names.len() || found.is_empty() {
+        return Ok(names.into_iter().cloned().zip(found.into_iter().map(|it| it.id)).collect());
+    }
+    // The output doesn't say which ones are missing.
+    let (first, second) = names.split_at(names.len() / 2);
+    let half = |it: &[&String]| images(&it.iter().copied().collect());
+    Ok(half(first)?.into_iter().chain(half(second)?).collect())
+}
+
+/// The command fails for an object that doesn't exist, but still prints the others.
+fn inspected(kind: &str, names: &[&String]) -> Result<String, Failure> {
+    let done = Command::new("docker").args([kind, "inspect", "--"]).args(names).output();
+    let done = done.map_err(|it| Failure::Failed(format!("can't run docker: {it}")))?;
+    Ok(String::from_utf8_lossy(&done.stdout).into())
+}

@@ -1,0 +1,263 @@
+//! Starts the agents, and exchanges messages with all of them at once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env,
+    io::{self, BufRead, BufReader, Read, Write},
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
+    sync::mpsc::{Receiver, SyncSender, sync_channel},
+    thread::{self, JoinHandle},
+    time::Instant,
+};
+
+use super::{
+    hosts::Host,
+    messages::{Greeting, PROTOCOL, Reply, Request},
+    ssh::{CONNECT_TIMEOUT, Identity, Login, SSH_FAILED},
+    tell,
+};
+use crate::{Io, failure::exit};
+
+/// The replies that may wait for the command. An agent with more to say has to wait.
+const QUEUE_LEN: usize = 256;
+/// The most that is kept of an agent's standard error.
+const MAX_ERROR_BYTES: u64 = 4096;
+/// The exit code of a shell that can't find a program.
+const NOT_INSTALLED: i32 = 127;
+
+/// The agents of a command, by host ID.
+pub(super) struct Links {
+    socket: PathBuf,
+    dialing: BTreeMap<String, JoinHandle<Result<Session, Refusal>>>,
+    inputs: BTreeMap<String, ChildStdin>,
+    names: BTreeMap<String, String>,
+    pub(super) logins: BTreeMap<String, Login>,
+    sender: SyncSender<(String, Reply)>,
+    replies: Receiver<(String, Reply)>,
+    /// The agents that owe a reply.
+    busy: BTreeSet<String>,
+}
+
+/// An agent that has greeted.
+struct Session {
+    child: Child,
+    output: BufReader<ChildStdout>,
+    errors: JoinHandle<String>,
+    login: Option<Login>,
+}
+
+struct Refusal {
+    why: String,
+    /// A login that may work if `ssh` can ask the user for a password, or about a host key.
+    retry: Option<Login>,
+}
+
+impl Links {
+    pub(super) fn new(socket: &Path) -> Self {
+        let (sender, replies) = sync_channel(QUEUE_LEN);
+        let (dialing, inputs, names, logins, busy) = Default::default();
+        // The local agent works in the project's directory.
+        let socket = std::path::absolute(socket).unwrap_or_else(|_| socket.to_owned());
+        Self { socket, dialing, inputs, names, logins, sender, replies, busy }
+    }
+
+    /// Starts to connect in the background, without asking the user anything.
+    pub(super) fn dial(&mut self, host: &Host) {
+        let (host, socket) = (host.clone(), self.socket.clone());
+        let entry = self.dialing.entry(host.id.clone());
+        entry.or_insert_with(|| thread::spawn(move || dial(&host, &socket)));
+    }
+
+    /// Connects to all hosts, and returns why those failed that did, by ID.
+    pub(super) fn connect(&mut self, hosts: &[Host], io: &Io<'_>) -> BTreeMap<String, String> {
+        hosts.iter().for_each(|it| self.dial(it));
+        let mut failed = BTreeMap::new();
+        for host in hosts {
+            let Some(Ok(dialed)) = self.dialing.remove(&host.id).map(JoinHandle::join) else {
+                failed.insert(host.id.clone(), format!("failed to connect to host {}", host.name));
+                continue;
+            };
+            // One host at a time may prompt.
+            let session = dialed.or_else(|refusal| match refusal.retry {
+                Some(login) if io.terminal.interactive => log_in(host, login, &["-T"]),
+                _ => Err(refusal),
+            });
+            match session {
+                Ok(session) => self.adopt(host, session),
+                Err(refusal) => drop(failed.insert(host.id.clone(), refusal.why)),
+            }
+        }
+        failed
+    }
+
+    fn adopt(&mut self, host: &Host, Session { mut child, output, errors, login }: Session) {
+        self.inputs.extend(child.stdin.take().map(|it| (host.id.clone(), it)));
+        self.logins.extend(login.map(|it| (host.id.clone(), it)));
+        self.names.insert(host.id.clone(), host.name.clone());
+        let (id, sender) = (host.id.clone(), self.sender.clone());
+        thread::spawn(move || {
+            for line in output.lines().map_while(Result::ok) {
+                if let Ok(reply) = serde_json::from_str(&line)
+                    && sender.send((id.clone(), reply)).is_err()
+                {
+                    return;
+                }
+            }
+            let _ = child.wait();
+            let said = errors.join().unwrap_or_default();
+            let why = format!("lost the connection. {said}");
+            let _ = sender.send((id, Reply::Failed(why.trim_end_matches([' ', '.']).to_owned())));
+        });
+    }
+
+    pub(super) fn is_idle(&self, host: &str) -> bool {
+        self.inputs.contains_key(host) && !self.busy.contains(host)
+    }
+
+    /// Sends a request to an idle agent.
+    pub(super) fn send(&mut self, host: &str, request: &Request) {
+        let Some(input) = self.inputs.get_mut(host) else { return };
+        self.busy.insert(host.to_owned());
+        // If the agent has ended, its reader reports why.
+        let _ = serde_json::to_string(request).map(|it| input.write_all((it + "\n").as_bytes()));
+    }
+
+    /// The next message of any agent, or `None` if no agent owes a reply. An agent that has failed is closed.
+    pub(super) fn receive(&mut self) -> Option<(String, Reply)> {
+        while !self.busy.is_empty() {
+            let (host, reply) = self.replies.recv().ok()?;
+            if !self.inputs.contains_key(&host) {
+                continue;
+            }
+            if !matches!(reply, Reply::Line(_)) {
+                self.busy.remove(&host);
+            }
+            if matches!(reply, Reply::Failed(_)) {
+                self.inputs.remove(&host);
+            }
+            return Some((host, reply));
+        }
+        None
+    }
+
+    /// Like [`Self::receive`], but prints the progress instead of returning it.
+    pub(super) fn next_reply(&mut self, io: &mut Io<'_>) -> Option<(String, Reply)> {
+        loop {
+            match self.receive()? {
+                (host, Reply::Line(line)) => tell(io, &format!("{}: {line}", self.name(&host))),
+                reply => return Some(reply),
+            }
+        }
+    }
+
+    /// Waits for the replies to all requests, and returns why those hosts failed that did, by ID.
+    pub(super) fn failures(&mut self, io: &mut Io<'_>) -> BTreeMap<String, String> {
+        let replies = self.replies(io).into_iter().filter(|it| !matches!(it.1, Reply::Done));
+        replies.map(|(host, reply)| (host.clone(), self.failure(&host, reply))).collect()
+    }
+
+    /// Describes a reply that isn't the expected one.
+    pub(super) fn failure(&self, host: &str, reply: Reply) -> String {
+        let why = if let Reply::Failed(why) = reply { why } else { "unexpected reply".into() };
+        format!("host {}: {why}", self.name(host))
+    }
+
+    /// Waits for the replies to all requests.
+    pub(super) fn replies(&mut self, io: &mut Io<'_>) -> BTreeMap<String, Reply> {
+        std::iter::from_fn(|| self.next_reply(io)).collect()
+    }
+
+    pub(super) fn name<'a>(&'a self, host: &'a str) -> &'a str {
+        self.names.get(host).map_or(host, String::as_str)
+    }
+}
+
+/// The agent of this host.
+pub(super) fn local_agent(socket: &Path) -> io::Result<Command> {
+    let mut command = Command::new(env::current_exe()?);
+    command.env(netnode_api::SOCKET_VARIABLE, socket).args(["compose", "agent"]);
+    Ok(command)
+}
+
+fn dial(host: &Host, socket: &Path) -> Result<Session, Refusal> {
+    let refusal = |why| Refusal { why, retry: None };
+    if host.is_self {
+        let mut command = local_agent(socket).map_err(|it| refusal(it.to_string()))?;
+        // Ctrl-C must not interrupt Compose between removing a container and starting its successor.
+        return greet(host, command.process_group(0)).map_err(|it| refusal(it.1));
+    }
+    let address = host.address.ok_or_else(|| refusal(format!("host {} is down", host.name)))?;
+    let (start, mut first) = (Instant::now(), None);
+    for identity in Identity::all() {
+        match log_in(host, Login::new(identity, &host.name, address), &["-T", "-oBatchMode=yes"]) {
+            // Neither another user nor a prompt helps against a timeout.
+            Err(it) if start.elapsed() >= CONNECT_TIMEOUT => return Err(refusal(it.why)),
+            Err(it) if it.retry.is_some() => first = first.or(Some(it)),
+            done => return done,
+        }
+    }
+    Err(first.unwrap_or_else(|| refusal(String::new())))
+}
+
+fn log_in(host: &Host, login: Login, options: &[&str]) -> Result<Session, Refusal> {
+    let (code, said) = match greet(host, &mut login.agent(options, None)) {
+        Ok(session) => return Ok(Session { login: Some(login), ..session }),
+        Err(failure) => failure,
+    };
+    let (name, shown) = (&host.name, login.shown());
+    let why = match code {
+        Some(SSH_FAILED) if login.is_configured => {
+            format!("SSH to host {name} failed: {said}. Make `{shown}` work")
+        }
+        Some(SSH_FAILED) => format!(
+            "SSH to host {name} failed: {said}. Make `{shown}` work, or add `Host {name}` to ~/.ssh/config with its \
+             `User` and `HostName`. If {name} is behind NAT, add `ProxyJump` there, or run this command on {name}"
+        ),
+        Some(NOT_INSTALLED) => {
+            format!("`{shown}` reaches a machine without netdbctl in its PATH: {said}")
+        }
+        Some(code) if code == i32::from(exit::USAGE) => {
+            format!("netdbctl on host {name} is too old for this command. Upgrade netnode there")
+        }
+        _ => format!("host {name}: {said}"),
+    };
+    Err(Refusal { why, retry: (code == Some(SSH_FAILED)).then_some(login) })
+}
+
+/// Starts an agent, and checks that it is the right one. An error has the exit code, if the agent has ended.
+fn greet(host: &Host, command: &mut Command) -> Result<Session, (Option<i32>, String)> {
+    let program = command.get_program().display().to_string();
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(|it| (None, format!("can't run {program}: {it}")))?;
+    let (output, mut errors) =
+        child.stdout.take().zip(child.stderr.take()).ok_or((None, program))?;
+    let errors = thread::spawn(move || {
+        let mut said = Vec::new();
+        let _ = errors.by_ref().take(MAX_ERROR_BYTES).read_to_end(&mut said);
+        let _ = io::copy(&mut errors, &mut io::sink());
+        let said = String::from_utf8_lossy(&said).replace("netdbctl: error: ", "");
+        said.split_whitespace().collect::<Vec<_>>().join(" ").trim_end_matches('.').to_owned()
+    });
+    let mut output = BufReader::new(output);
+    // The login shell's startup files may print something first.
+    let mut lines = output.by_ref().split(b'\n').map_while(Result::ok);
+    let Some(greeting) = lines.find_map(|it| serde_json::from_slice::<Greeting>(&it).ok()) else {
+        let code = child.wait().ok().and_then(|it| it.code());
+        return Err((code, errors.join().unwrap_or_default()));
+    };
+    let why = if greeting.host_id != host.id {
+        format!(
+            "SSH reached host {} ({}) instead. Set the right `HostName` for `Host {}` in ~/.ssh/config",
+            greeting.host, greeting.host_id, host.name
+        )
+    } else if greeting.netdbctl_protocol != PROTOCOL {
+        "its netdbctl is incompatible. Install the same release of netnode on both hosts".into()
+    } else {
+        return Ok(Session { child, output, errors, login: None });
+    };
+    // Closing its input ends the agent.
+    let _ = child.wait();
+    Err((None, why))
+}

@@ -1,0 +1,171 @@
+//! The messages between a command and its agents. Each is one line of JSON, so no name or path passes through a shell.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use netnode_api::compose::Revision;
+use serde::{Deserialize, Serialize};
+
+use super::versions::{Found, Stamp, Versions};
+
+/// The version of these messages. Both ends must have the same.
+pub(super) const PROTOCOL: u32 = 1;
+
+/// The agent's first message. Its fields never change, so that any release can report a mismatch.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Greeting {
+    pub(super) netdbctl_protocol: u32,
+    pub(super) host_id: String,
+    pub(super) host: String,
+}
+
+/// An agent handles one request at a time, and ends each with a [`Reply`] other than `Line`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Locks the host's copy of the project, and describes it. The requests up to `Finish` refer to that copy.
+    Inspect(Inspection),
+    Write(Update),
+    /// Runs `netdbctl compose place` with these words. If that fails, the files that `Write` has created are removed.
+    Place(Vec<String>),
+    /// Updates the networks and the override file, and compares the containers with the files.
+    Prepare(Preparation),
+    /// Creates or updates the containers of services, and restarts those for which the value is true.
+    Start(BTreeMap<String, bool>),
+    /// Waits briefly for started services to reach their goals.
+    Await(BTreeSet<String>),
+    /// Saves the records. The value tells whether all of the host's services have started.
+    Finish(bool),
+    /// Runs `docker` with these words until it ends, or the connection closes.
+    Logs(Vec<String>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Reply {
+    /// Progress, or a line of a log.
+    Line(String),
+    Done,
+    Failed(String),
+    Inventory(Inventory),
+    /// The output of `netdbctl compose place`.
+    Placed(String),
+    /// The services for which `Start` or `Await` has a result.
+    Outcomes(BTreeMap<String, Outcome>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Inspection {
+    pub(super) project: String,
+    pub(super) directory: PathBuf,
+    /// The project's directory on the sender, which may be a symbolic link to `directory` on this host too.
+    pub(super) sender_directory: PathBuf,
+    /// The word `compose` and the options that select the project in `directory`.
+    pub(super) compose: Vec<String>,
+    /// The paths to describe, each with whether a symbolic link at that path is followed.
+    pub(super) paths: BTreeMap<PathBuf, bool>,
+    /// The paths of which only the existence matters.
+    pub(super) probes: BTreeSet<PathBuf>,
+    pub(super) images: BTreeSet<String>,
+    pub(super) asks_for_profiles: bool,
+}
+
+/// A host's copy of a project.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Inventory {
+    /// `None` if the host has no copy.
+    pub(super) directory: Option<Directory>,
+    /// The requested paths that exist, and all paths with a record.
+    pub(super) files: BTreeMap<PathBuf, Found>,
+    /// The probes that exist.
+    pub(super) probes: BTreeSet<PathBuf>,
+    /// The requested images that exist.
+    pub(super) images: BTreeSet<String>,
+    /// The value of `COMPOSE_PROFILES`, if it was requested and the copy has an environment file.
+    pub(super) profiles: Option<BTreeSet<String>>,
+    pub(super) revision: Option<Revision>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Directory {
+    pub(super) user: u32,
+    pub(super) mode: u32,
+    /// Whether all users can enter it and its parents.
+    pub(super) is_public: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Update {
+    /// The permissions of the project's directory, if it has to be created.
+    pub(super) mode: u32,
+    pub(super) revision: Revision,
+    pub(super) changes: BTreeMap<PathBuf, Change>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Change {
+    pub(super) versions: Versions,
+    pub(super) is_read_by_compose: bool,
+    pub(super) action: Action,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Action {
+    /// Only the record changes.
+    Keep,
+    Put {
+        stamp: Stamp,
+        /// Whether the file gets the owner of the project's directory, instead of the owner in `stamp`.
+        follows_directory: bool,
+        /// The file's bytes or the link's target, in Base64.
+        content: String,
+    },
+    SetAside,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Preparation {
+    pub(super) project: String,
+    /// A digest of everything that the networks and the override file depend on.
+    pub(super) shape: String,
+    pub(super) services: BTreeMap<String, Task>,
+    /// The options for `docker compose up`. With any of them, Compose decides about every service.
+    pub(super) options: Vec<String>,
+}
+
+/// A service that the host is to run.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Task {
+    pub(super) goal: Goal,
+    /// Whether a service on another host depends on it.
+    pub(super) has_remote_client: bool,
+    /// The files and directories of the definition that it mounts.
+    pub(super) mounted: BTreeSet<PathBuf>,
+}
+
+/// The strictest condition for which another service waits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Goal {
+    #[default]
+    Started,
+    Healthy,
+    Completed,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Outcome {
+    Unchanged,
+    Started,
+    Recreated,
+    Restarted,
+    /// The service has reached its goal.
+    Reached,
+    Failed(String),
+}
+
+/// The argument of an agent that only runs `docker` on the user's terminal.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Execution {
+    pub(super) host_id: String,
+    pub(super) words: Vec<String>,
+}

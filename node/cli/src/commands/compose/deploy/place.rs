@@ -1,0 +1,108 @@
+//! `netdbctl compose place --host`, which sends a project's definition to a host, and runs `place` there.
+
+use std::path::PathBuf;
+
+use netnode_api::client::Client;
+
+use super::{
+    super::{assignment::check_names, sources::Sources},
+    hosts::{Cluster, Host},
+    links::Links,
+    messages::{Reply, Request},
+    send::{self, Unreachable},
+    stack::Stack,
+    tell,
+};
+use crate::{
+    Io,
+    args::compose::{Compose, PlaceServices},
+    failure::Failure,
+    text,
+};
+
+pub(in crate::commands::compose) fn run(
+    (options, request, name): (&Compose, &PlaceServices, &str),
+    (client, cluster): (&Client, &Cluster),
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let (mut links, mut unreachable) = (Links::new(client.socket()), Unreachable::new());
+    links.dial(&cluster.find("", name)?);
+    let stack = Stack::read(&options.files, &Sources::find(&options.files)?)?;
+    check_names(&stack.project, request.services.iter().chain(&request.drop))?;
+    let host = with_request(cluster.find(&stack.project.name, name)?, request, &stack)?;
+    let id = host.id.clone();
+    let hosts: Vec<_> = cluster.own(&stack.project.name).into_iter().chain([host]).collect();
+    let mut updates = send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
+    let stop_if_failed = |unreachable: &mut Unreachable| {
+        unreachable.pop_first().map_or(Ok(()), |it| Err(Failure::Failed(it.1)))
+    };
+    stop_if_failed(&mut unreachable)?;
+    let remote = updates.remove_entry(&id);
+    if !options.dry_run {
+        for updates in [updates, remote.into_iter().collect()] {
+            send::write(updates, (&mut links, &mut unreachable), io);
+            stop_if_failed(&mut unreachable)?;
+        }
+    } else if let Some(files) = remote.and_then(|it| send::summary(&it.1)) {
+        tell(io, &format!("{name}: would update {files}, and then check the placement"));
+        return Ok(());
+    }
+    links.send(&id, &Request::Place(words(options, request)));
+    match links.next_reply(io) {
+        Some((_, Reply::Placed(output))) => Ok(output
+            .lines()
+            .try_for_each(|it| writeln!(io.out, "{}", text::escape_controls(it)))?),
+        reply => Err(Failure::Failed(reply.map_or_default(|it| links.failure(&id, it.1)))),
+    }
+}
+
+/// The host as it will be after the command.
+fn with_request(mut host: Host, request: &PlaceServices, stack: &Stack) -> Result<Host, Failure> {
+    if !request.services.is_empty() {
+        host.services = request.services.iter().cloned().collect();
+    } else if !host.is_placed && request.drop.is_empty() {
+        return Err(Failure::Usage(format!("name the services that run on host {}", host.name)));
+    } else if !host.is_placed {
+        host.services = stack.project.services.keys().cloned().collect();
+    }
+    host.services.retain(|it| !request.drop.contains(it));
+    let wanted = request.directory.as_ref().map(PathBuf::from);
+    if wanted.as_ref().is_some_and(|it| it.is_relative()) {
+        return Err(Failure::Usage("--directory must be an absolute path".into()));
+    }
+    let name = |it: &PathBuf| it.file_name().map(|it| it.to_string_lossy().to_lowercase());
+    let is_named_by_directory = name(&stack.directory).as_ref() == Some(&stack.project.name)
+        && !stack.compose.iter().any(|it| it == "-p");
+    if let Some(wanted) =
+        wanted.as_ref().filter(|it| is_named_by_directory && name(it) != name(&stack.directory))
+    {
+        return Err(Failure::Usage(format!(
+            "Compose names a project after its directory, so {} must end with /{}",
+            wanted.display(),
+            stack.project.name
+        )));
+    }
+    match (&host.directory, wanted) {
+        (Some(known), Some(wanted)) if *known != wanted => Err(Failure::Failed(format!(
+            "host {} already has the project in {}, where its data may be. Leave out --directory",
+            host.name,
+            known.display()
+        ))),
+        (known, wanted) => Ok(Host { directory: known.clone().or(wanted), ..host }),
+    }
+}
+
+/// The words after `netdbctl compose` on the host.
+fn words(options: &Compose, request: &PlaceServices) -> Vec<String> {
+    let flags = [
+        (options.dry_run, "--dry-run"),
+        (options.json, "--json"),
+        (options.share || request.share, "--share"),
+        (request.no_pins, "--no-pins"),
+        (request.ordered, "--ordered"),
+    ];
+    let mut words = vec!["place".to_owned()];
+    words.extend(flags.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    words.extend(request.drop.iter().map(|it| format!("--drop={it}")));
+    words.into_iter().chain(["--".to_owned()]).chain(request.services.clone()).collect()
+}
