@@ -8,6 +8,7 @@ mod cni;
 mod containerd;
 mod machine;
 mod podman;
+mod ssh;
 
 use std::{
     env, fs,
@@ -19,7 +20,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 
-pub use self::machine::Machine;
+pub use self::{machine::Machine, ssh::HOME};
 use crate::{
     binaries::Binaries, cluster::Cluster, hosts::Hosts, namespaces::set_apart, node::Node, skips,
 };
@@ -32,6 +33,10 @@ pub const PROXIES: &str = "NETDB_PROXIES";
 pub const ORCHESTRATORS: &str = "NETDB_ORCHESTRATORS";
 /// The environment variable that names a folder with Debian 13's unpacked packages of servers such as Redis.
 pub const SERVERS: &str = "NETDB_SERVERS";
+/// The environment variables that name a folder with the program `docker-compose` of that version.
+pub const COMPOSE_2_40: &str = "NETDB_COMPOSE_2_40";
+/// See [`COMPOSE_2_40`].
+pub const COMPOSE_5: &str = "NETDB_COMPOSE_5";
 /// The programs that engines and their hosts need.
 const PROGRAMS: [&str; 7] =
     ["dockerd", "docker", "containerd", "runc", "iptables", "busybox", "tini"];

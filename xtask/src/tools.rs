@@ -274,6 +274,11 @@ pub fn encryption_benchmark(shell: &Shell) -> Result<PathBuf> {
     debian_root::wireguard_go(shell)
 }
 
+/// Returns the root file system of the hosts of `bench deploy`.
+pub fn deploy_benchmark(shell: &Shell) -> Result<PathBuf> {
+    debian_root::docker_host(shell)
+}
+
 /// Installs the container engines. The error lists missing tools and the command to install them.
 ///
 /// Under systemd these packages start daemons, and dockerd changes the firewall. On such machines they are

@@ -40,13 +40,13 @@ async fn the_docker_steps_of_the_getting_started_guide_work() {
     let mut is_b_off = false;
     while let Some(line) = lines.next() {
         if line == "b# poweroff" {
-            switch_b_off(&mut engines).await.unwrap();
+            switch_off(&mut engines, "web-b").await.unwrap();
             is_b_off = true;
             continue;
         }
         let (host, command) = line.split_once("# ").unwrap();
         if host == "b" && is_b_off {
-            switch_b_on(&mut engines).await.unwrap();
+            switch_on(&mut engines).await.unwrap();
             is_b_off = false;
         }
         let machine = &engines.machines[usize::from(host == "b")];
@@ -75,15 +75,16 @@ async fn the_docker_steps_of_the_getting_started_guide_work() {
 }
 
 /// Simulates a power cut, so that the other host gets no notice.
-async fn switch_b_off(engines: &mut Engines) -> Result<()> {
+/// Cuts the power of the second host, which runs one container.
+pub(crate) async fn switch_off(engines: &mut Engines, container: &str) -> Result<()> {
     engines.cluster.nodes[1].kill()?;
     let machine = &mut engines.machines[1];
-    let container = machine.pid("web-b").await?;
+    let container = machine.pid(container).await?;
     machine.end("dockerd", Signal::SIGKILL).await?;
     machine.shell(&format!("kill -9 {container}; ip link set eth0 down")).await.map(drop)
 }
 
-async fn switch_b_on(engines: &mut Engines) -> Result<()> {
+pub(crate) async fn switch_on(engines: &mut Engines) -> Result<()> {
     engines.machines[1].shell("ip link set eth0 up").await?;
     engines.cluster.nodes[1].start().await?;
     engines.machines[1].start_docker(&[]).await

@@ -47,6 +47,7 @@ mod compose_names;
 mod compose_pins;
 mod compose_services;
 mod data_names;
+mod deploy;
 mod differential;
 mod differential_egress;
 mod discovery;

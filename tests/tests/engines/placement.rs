@@ -8,6 +8,7 @@ use netdb_tests::{
 use serde_json::{Value, json};
 
 use crate::{
+    deploy::lab,
     docker::wait_network,
     guides::{blocks, follow_in, save, shell_in, wait_output},
     vendor_networks::{refused, start},
@@ -200,26 +201,24 @@ services:
 
 #[tokio::test]
 async fn the_tutorial_places_two_services_on_two_hosts() {
-    let Some(engines) = start("the_tutorial_places_two_services_on_two_hosts").await else {
+    let Some(engines) = lab::start("the_tutorial_places_two_services_on_two_hosts").await else {
         return;
     };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    let mut names = Vec::new();
-    for (machine, node) in engines.machines.iter().zip(&engines.cluster.nodes) {
+    for machine in [a, b] {
         machine.docker(&["tag", IMAGE, "busybox"]).await.unwrap();
-        names.push(node.client().status().await.unwrap().name);
     }
+    let project = format!("{}/notes", lab::HOME);
     for block in blocks(TUTORIAL.split("<!-- needs Docker").nth(1).unwrap()) {
-        let Some(table) = block.strip_prefix("text\n") else {
-            follow_in([a, b], "notes", block).await;
-            continue;
-        };
-        let table = table
-            .replace("  a\n", &format!("  {}\n", names[0]))
-            .replace("  b\n", &format!("  {}\n", names[1]));
-        wait_output(b, "notes", "netdbctl compose | grep -A2 ^SERVICE", table.trim_end()).await;
+        if let Some(table) = block.strip_prefix("text\n") {
+            let cells = table.split_whitespace().collect::<Vec<_>>().join(" ");
+            wait_output(a, &project, "netdbctl compose ps | xargs", &cells).await;
+        } else {
+            // The file is saved only on the first host.
+            follow_in([a, if block.starts_with("yaml") { a } else { b }], &project, block).await;
+        }
     }
-    assert_eq!(shell_in(a, "notes", "ls; docker volume ls -q").await.unwrap(), "compose.yml");
+    assert_eq!(shell_in(a, &project, "ls; docker volume ls -q").await.unwrap(), "compose.yml");
 }
 
 async fn wait_fault(host: &Machine, text: &str) {

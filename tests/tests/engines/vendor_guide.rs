@@ -8,12 +8,12 @@ use netdb_tests::{
 };
 
 use crate::{
+    deploy::lab::start,
     guides::{blocks, follow_in, shell_in, wait_output},
-    vendor_networks::start,
 };
 
 const GUIDE: &str = include_str!("../../../docs/guides/vendor-stack.md");
-const PROJECT: &str = "monitor";
+const PROJECT: &str = "/srv/monitor";
 /// Defines `pack IMAGE SCRIPT PROGRAMS DATA [OPTION...]`, which adds programs, their libraries and data from `$servers`
 /// to the busybox image. The image runs `SCRIPT`.
 pub(crate) const PACK: &str = r#"set -e
@@ -32,14 +32,15 @@ pack() (
 const CLIENT_IMAGE: &str = r#"
 pack example/monitor:1 'exec sleep 3600' "$pg/bin/psql usr/bin/redis-cli usr/bin/zabbix_get" '' -c 'STOPSIGNAL KILL'
 docker tag example/monitor:1 example/monitor:2"#;
-/// As in its official image, Redis keeps its data in an anonymous volume.
-const SERVER_IMAGES: &str = r#"
+pub(crate) const POSTGRES_IMAGE: &str = r#"
 pack postgres:17 'export PGDATA=/var/lib/postgresql/data; chown postgres $PGDATA; echo $POSTGRES_PASSWORD >/tmp/password
     [ -e $PGDATA/PG_VERSION ] || su -p postgres -c "$(which initdb) --no-sync --pwfile /tmp/password"
     echo host all all all scram-sha-256 >$PGDATA/pg_hba.conf
     exec su -p postgres -c "exec $(which postgres) -h 0.0.0.0 -k /tmp"' "$pg/bin/postgres $pg/bin/initdb" \
     "$pg/lib/plpgsql.so $pg/lib/dict_snowball.so usr/share/postgresql/17/*.* usr/share/postgresql/17/timezonesets
-    usr/share/postgresql/17/extension usr/share/zoneinfo/UTC" -c 'STOPSIGNAL INT'
+    usr/share/postgresql/17/extension usr/share/zoneinfo/UTC" -c 'STOPSIGNAL INT'"#;
+/// As in its official image, Redis keeps its data in an anonymous volume.
+const SERVER_IMAGES: &str = r#"
 pack redis:8 'exec redis-server --dir /data --protected-mode no' usr/bin/redis-server '' -c 'VOLUME /data'
 pack zabbix/zabbix-agent 'printf "%s\n" Server=$ZBX_SERVER_HOST AllowRoot=1 LogType=console PidFile=/tmp/pid >/tmp/conf
     exec /usr/sbin/zabbix_agentd -f -c /tmp/conf' 'usr/sbin/zabbix_agentd usr/bin/zabbix_get' ''"#;
@@ -58,14 +59,16 @@ async fn an_unedited_stack_keeps_its_data_while_a_service_moves_to_another_host_
     };
     let Some(engines) = start(test).await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    for (host, images) in [(a, SERVER_IMAGES), (a, CLIENT_IMAGE), (b, CLIENT_IMAGE)] {
+    for (host, images) in
+        [(a, POSTGRES_IMAGE), (a, SERVER_IMAGES), (a, CLIENT_IMAGE), (b, CLIENT_IMAGE)]
+    {
         host.shell(&format!("servers='{servers}'\n{PACK}{images}")).await.unwrap();
     }
     let blocks: Vec<_> = blocks(GUIDE).collect();
     let [file, replace, move_away, update, move_back, undo] = blocks[..] else {
         panic!("the guide has six code blocks")
     };
-    follow_in([a, b], PROJECT, file).await;
+    follow_in([a, a], PROJECT, file).await;
     shell_in(a, PROJECT, "docker compose up -d").await.unwrap();
     wait_output(a, PROJECT, WRITE, "OK").await;
     check_printed_steps(a, replace).await;

@@ -3,7 +3,7 @@
 use std::{env, process::Command, time::Duration};
 
 use anyhow::Result;
-use netdb_tests::engines::{Debian, ORCHESTRATORS, PROXIES, SERVERS};
+use netdb_tests::engines::{Debian, ORCHESTRATORS, SERVERS};
 
 use super::{Lane, Size, Verdict, inputs, nextest, quick};
 use crate::{
@@ -40,7 +40,7 @@ const USER_NAMESPACE_TESTS: &[&str] = &[
 const USER_NAMESPACE_RUNNER: &str =
     "--config=target.'cfg(unix)'.runner='unshare --map-root-user --net --mount'";
 /// The engine tests that only long runs include: most tests that need Debian 13 or 14, and slow scenarios.
-const LONG_ENGINE_TESTS: &str = "test(/::new$|debian_13|docker_28|podman_5|compose_2|old_and_new_engines|^(clusters|home_lab|kept_networks|managers)::/) \
+const LONG_ENGINE_TESTS: &str = "test(/::new$|debian_13|docker_28|podman_5|compose_[25]|old_and_new_engines|^(clusters|deploy::application|home_lab|kept_networks|managers)::/) \
      | test(=docker_mounts::an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found)";
 
 pub(super) const BUILD: Lane = Lane {
@@ -229,15 +229,19 @@ pub(super) fn prepare_engines(shell: &Shell, test: &mut Command) -> Result<()> {
     }
     if shell.long() {
         tools::keepalived(shell)?;
-        match tools::conda::PROXIES.folder(shell) {
-            Ok(folder) => test.env(PROXIES, folder),
-            Err(why) => {
-                println!(
-                    "NO CADDY, TRAEFIK AND PROMETHEUS, so their guides are not tested: {why:#}"
-                );
-                test.env_remove("NETDB_SKIPS_NOTHING")
-            }
-        };
+        for programs in [tools::conda::PROXIES, tools::conda::COMPOSE_2_40, tools::conda::COMPOSE_5]
+        {
+            let variable = programs.variable;
+            match programs.folder(shell) {
+                Ok(folder) => test.env(variable, folder),
+                Err(why) => {
+                    println!(
+                        "NO PROGRAMS FOR ${variable}, so the tests that need them are skipped: {why:#}"
+                    );
+                    test.env_remove("NETDB_SKIPS_NOTHING")
+                }
+            };
+        }
     }
     Ok(())
 }

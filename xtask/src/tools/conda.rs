@@ -15,6 +15,20 @@ pub const PROXIES: Environment = Environment {
     programs: &["caddy", "prometheus", "traefik"],
 };
 
+/// The releases of Compose that start services differently from Debian 13's.
+pub(crate) const COMPOSE_2_40: Environment = Environment {
+    variable: engines::COMPOSE_2_40,
+    prefix: "/var/tmp/netdb-compose-2.40",
+    packages: &["docker-compose=2.40"],
+    programs: &["docker-compose"],
+};
+pub(crate) const COMPOSE_5: Environment = Environment {
+    variable: engines::COMPOSE_5,
+    prefix: "/var/tmp/netdb-compose-5",
+    packages: &["docker-compose=5"],
+    programs: &["docker-compose"],
+};
+
 /// Kubernetes and Nomad, in the versions that the manual names.
 pub(crate) const ORCHESTRATORS: Environment = Environment {
     variable: engines::ORCHESTRATORS,
@@ -50,7 +64,7 @@ pub(crate) const RUST_AARCH64: Environment = Environment {
 /// A set of programs from conda-forge.
 pub struct Environment {
     /// The environment variable that names an existing folder with the programs.
-    variable: &'static str,
+    pub(crate) variable: &'static str,
     /// The installation directory, which all checkouts of the repository on this machine share.
     prefix: &'static str,
     packages: &'static [&'static str],

@@ -16,18 +16,17 @@ use crate::shell::Shell;
 /// The file that lists the installed packages. It is written last, and so marks a complete bootstrap.
 const RECORD: &str = "netdb-packages";
 const TRIXIE_PACKAGES: &str = "aardvark-dns,busybox-static,conmon,containerd,crun,curl,docker-cli,docker-compose,docker.io,\
-                     iproute2,iptables,netavark,nftables,podman,runc,tini,util-linux";
+                     iproute2,iptables,netavark,nftables,openssh-client,openssh-server,podman,runc,sudo,tini,util-linux";
 const FORKY_PACKAGES: &str = "busybox-static,containerd,curl,docker-cli,docker-compose,docker.io,iproute2,iptables,nftables,runc,\
                      tini,util-linux";
-const DOCKER_HOST_PACKAGES: &str =
-    "busybox-static,dbus,docker-cli,docker-compose,docker.io,iproute2,iptables,procps,systemd";
+const DOCKER_HOST_PACKAGES: &str = "busybox-static,dbus,docker-cli,docker-compose,docker.io,iproute2,iptables,openssh-client,\
+                     openssh-server,procps,sudo,systemd";
 /// firewalld needs `libpam-systemd` through a virtual package, which debootstrap doesn't resolve.
 const FIREWALL_HOST_PACKAGES: &str = "curl,dbus,dnsmasq-base,firewalld,iproute2,iptables,libpam-systemd,nftables,procps,systemd,\
                      systemd-sysv,ufw";
 const ANSIBLE_HOST_PACKAGES: &str = "ansible-core,apt,dbus,iproute2,iptables,openssh-client,openssh-server,procps,python3-apt,sudo,systemd,ufw,xz-utils";
 /// Debian ships `zabbix_get` with the Zabbix proxy.
-const SERVER_PACKAGES: &str =
-    "base-files,bash,coreutils,nginx,postgresql-17,redis-server,zabbix-agent,zabbix-proxy-sqlite3";
+const SERVER_PACKAGES: &str = "base-files,bash,coreutils,miniflux,nginx,postgresql-17,redis-server,zabbix-agent,zabbix-proxy-sqlite3";
 const ARM64_PACKAGES: &str =
     "busybox,iproute2,kmod,libc-bin,linux-image-arm64,linux-image-arm64-16k";
 const TOOLS: [Tool; 4] = [
@@ -59,7 +58,7 @@ pub(crate) fn files(shell: &Shell, debian: Debian) -> Result<PathBuf> {
     bootstrap(shell, &debian.number().to_string(), packages, tool, suite, script)
 }
 
-/// Returns the root file system of a Debian 13 host with systemd, Docker and Compose.
+/// Returns the root file system of a Debian 13 host with systemd, Docker, Compose and SSH.
 pub(crate) fn docker_host(shell: &Shell) -> Result<PathBuf> {
     let tool = ["mmdebstrap", "--mode=root", "--variant=essential"];
     bootstrap(shell, "docker-host", DOCKER_HOST_PACKAGES, &tool, "trixie", None)
