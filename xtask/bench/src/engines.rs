@@ -66,6 +66,15 @@ pub(super) fn run(
     options: &Options,
     measure: impl AsyncFnOnce(u16) -> Result<Vec<Line>>,
 ) -> Result<ExitCode> {
+    run_with(options, |_| Ok(()), measure)
+}
+
+/// Like [`run`], with a step that prepares the child process.
+pub(super) fn run_with(
+    options: &Options,
+    prepare: impl FnOnce(&mut std::process::Command) -> Result<()>,
+    measure: impl AsyncFnOnce(u16) -> Result<Vec<Line>>,
+) -> Result<ExitCode> {
     if options.apart {
         // The runtime's threads must be in the namespaces in which the hosts are created.
         let runtime = Builder::new_current_thread().enable_all().build().context("a runtime")?;
@@ -77,6 +86,7 @@ pub(super) fn run(
     let mut again = std::process::Command::new(xtask_path()?);
     again.args(std::env::args_os().skip(1)).arg("--apart");
     again.env("NETDB_BINARIES", options.programs.directory());
+    prepare(&mut again)?;
     Shell::new("bench", Instant::now() + LIMIT, false).aside().run(&mut again)?;
     Ok(ExitCode::SUCCESS)
 }

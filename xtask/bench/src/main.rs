@@ -9,6 +9,7 @@ mod bridge;
 mod cluster;
 mod core;
 mod dataplane;
+mod deploy;
 mod discovery;
 mod dns;
 mod docs;
@@ -47,6 +48,7 @@ Examples:
   cargo xtask bench dataplane
   cargo xtask bench dataplane --rounds 20 --seconds 1
   cargo xtask bench dataplane --swarm
+  cargo xtask bench deploy
   cargo xtask bench discovery
   cargo xtask bench dns
   cargo xtask bench dns --rounds 0 --changes 200
@@ -95,6 +97,9 @@ enum Benchmark {
     /// Measure attach time, latency and throughput of containers on three hosts
     #[command(after_help = EXAMPLES)]
     Dataplane(dataplane::Options),
+    /// Compare `netdbctl compose up` on two hosts with `docker compose up` of the whole stack on one
+    #[command(after_help = EXAMPLES)]
+    Deploy(engines::Options),
     /// Measure how soon Traefik routes to a container on another host, compared with Traefik on one Docker
     #[command(after_help = EXAMPLES)]
     Discovery(engines::Options),
@@ -138,6 +143,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Cluster(options)) => cluster::run(options),
         Some(Benchmark::Core(options)) => core::run(options),
         Some(Benchmark::Dataplane(options)) => dataplane::run(options),
+        Some(Benchmark::Deploy(options)) => deploy::run(options),
         Some(Benchmark::Discovery(options)) => engines::run(options, discovery::measure),
         Some(Benchmark::Dns(options)) => dns::run(options),
         Some(Benchmark::Docs(options)) => docs::run(options),
@@ -153,6 +159,7 @@ fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "cluster", cluster::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);
             println!("{:<10} {}", "dataplane", dataplane::ABOUT);
+            println!("{:<10} {}", "deploy", deploy::ABOUT);
             println!("{:<10} {}", "discovery", discovery::ABOUT);
             println!("{:<10} {}", "dns", dns::ABOUT);
             println!("{:<10} {}", "docs", docs::ABOUT);
