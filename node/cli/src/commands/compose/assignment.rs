@@ -58,15 +58,15 @@ pub(super) fn check_names<'a>(
     }
 }
 
-/// Without service names, `place` changes the existing placement, and so keeps its `--print`. With `--drop`, it also keeps
-/// `--no-pins`.
+/// Without service names, `place` changes the existing placement, and so keeps its `--print`. With `--drop` or
+/// `--ordered`, it also keeps `--no-pins`.
 pub(super) fn with_earlier_options(facts: &Facts, request: &PlaceServices) -> PlaceServices {
     let mut request = request.clone();
     if let Some(own) = facts.projects.own_placement(&facts.project.name)
         && request.services.is_empty()
     {
         request.print |= own.file.is_empty();
-        request.no_pins |= own.has_no_pins && !request.drop.is_empty();
+        request.no_pins |= own.has_no_pins && (request.ordered || !request.drop.is_empty());
     }
     request
 }

@@ -427,6 +427,8 @@ fn place_without_names_keeps_the_earlier_options() {
         let request = assignment::with_earlier_options(&facts, &request);
         assert_eq!((request.print, request.no_pins), kept, "{services}, {drop}");
     }
+    let ordered = PlaceServices { ordered: true, ..PlaceServices::default() };
+    assert!(assignment::with_earlier_options(&facts, &ordered).no_pins);
 }
 
 #[test]
