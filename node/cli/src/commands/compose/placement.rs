@@ -72,6 +72,12 @@ impl Placement {
             ties::jobs(project),
         ]
         .concat();
+        let mut pairs = BTreeSet::new();
+        // Two services that use the same files find each other, and one reason is enough.
+        inferred.retain(|it| {
+            !matches!(it.kind, Kind::Engine | Kind::Files)
+                || pairs.insert(BTreeSet::from([it.service.clone(), it.needs.clone()]))
+        });
         inferred.retain(|it| {
             group_of.get(&it.service).is_none_or(|own| group_of.get(&it.needs) != Some(own))
         });

@@ -88,13 +88,15 @@ fn the_same_files_are_a_tie_under_another_name() {
     let path = |name| directory.path().join(name).display().to_string();
     for (written, read, count) in [
         ("bound", "/srv/shop/data/reports", 1),
+        ("bound", "/srv/shop/data", 1),
         ("/srv/shop", "bound", 1),
         ("plain", "alias", 1),
         (&path("link/missing"), &path("missing/below"), 1),
         ("bound", "/srv/shop/database", 0),
     ] {
         let services = json!({ "writer": mount(written, false), "reader": mount(read, true) });
-        assert_eq!(groups(&services).len(), count, "{written}, {read}");
+        let refusals = check(&shop(&services, &[]), "reader").0;
+        assert_eq!(refusals.matches("must share").count(), count, "{written}, {read}");
     }
 }
 
