@@ -85,6 +85,8 @@ struct Judged<'a> {
     shown: PlacedService,
     activity: Option<&'a ServiceActivity>,
     lacks_docker: bool,
+    /// Whether the service has a profile, and a container that may remain from the time when the profile was enabled.
+    is_left_over: bool,
 }
 
 impl Projects {
@@ -146,7 +148,6 @@ impl Projects {
             (_, RunState::Stopped) if is_project_starting => (last, Severity::Note),
             _ => (last, Severity::Fault),
         };
-        // A container remains after its profile has been disabled.
         let is_left_over = placement.record.optional.contains(service)
             && matches!(last, RunState::Created | RunState::Stopped | RunState::Exited);
         let is_known = silence.is_none() && !lacks_docker;
@@ -170,7 +171,7 @@ impl Projects {
             files,
         };
         shown.status = status(&shown, silence, lacks_docker);
-        Judged { placement, shown, activity, lacks_docker }
+        Judged { placement, shown, activity, lacks_docker, is_left_over }
     }
 
     fn silence_of(&self, placement: &OnHost<Placement>) -> Option<HostSilence> {

@@ -52,7 +52,13 @@ pub(super) fn describe(all: &[Judged<'_>]) -> Vec<PlacementProblem> {
         if shown.severity != Severity::Ok {
             // Only a sentence about a single service can count its replicas.
             let kind = (shown.state, shown.severity, shown.exit_code.filter(|_| has_failed(it)));
-            let key = (place, kind, is_new(it), is_partial(it).then_some(&shown.service));
+            let key = (
+                place,
+                kind,
+                is_new(it),
+                it.is_left_over,
+                is_partial(it).then_some(&shown.service),
+            );
             by_state.entry(key).or_insert_with(Vec::new).push(it);
         }
         if matches!(shown.files, Files::Behind | Files::Different) {
@@ -133,6 +139,9 @@ fn of_state(group: &[&Judged<'_>]) -> Option<PlacementProblem> {
     problem.title = title.strip_prefix('s').map_or(title.clone(), |rest| format!("S{rest}"));
     problem.what = format!("{subject} of project {project} {predicate} on host {host}");
     problem.advice = format!("In the project's directory on host {host}, run `{command}`");
+    if first.is_left_over {
+        problem.advice += ". If you have disabled the profile, remove the container instead";
+    }
     Some(PlacementProblem { command: Some(command), ..problem })
 }
 
