@@ -72,7 +72,7 @@ impl StopPeriod {
 }
 
 /// Parses a `STOPSIGNAL` value into a signal number. Defaults to `SIGTERM`, as Docker does.
-fn stop_signal(text: &str) -> i32 {
+pub(crate) fn stop_signal(text: &str) -> i32 {
     let text = text.to_ascii_uppercase();
     let name = text.strip_prefix("SIG").unwrap_or(&text);
     let known = || format!("SIG{name}").parse::<Signal>().map(|signal| signal as i32).ok();

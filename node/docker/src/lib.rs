@@ -206,6 +206,7 @@ pub async fn run(config: Config) -> Infallible {
         follow_networks(&plugin.env, &plugin.registry),
         plugin.clone().follow_containers(),
         networks::gateway_bridge::follow(&plugin.env),
+        plugin.activity.publish(&plugin.env),
         containers::placed::follow_placements(&plugin.env),
         config.inventory.save_on_change(&descriptions)
     );
@@ -253,6 +254,7 @@ fn static_response(method: &str) -> Option<Value> {
 /// The components that request handlers and background tasks share.
 struct Plugin {
     env: Arc<Env>,
+    activity: services::activity::Activity,
     registry: Registry,
     hand_overs: HandOvers,
     hosts_files: HostsFiles,
@@ -268,6 +270,7 @@ impl Plugin {
     fn new(config: &Config) -> Self {
         Self {
             env: Arc::new(Env::new(config.clone())),
+            activity: services::activity::Activity::default(),
             registry: Registry::default(),
             hand_overs: HandOvers::default(),
             hosts_files: HostsFiles::default(),

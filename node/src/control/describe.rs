@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64;
 use netdb::{CLUSTER_NETWORK, ClusterId, Entry, NodeId};
 use netnode_api::{
-    compose::{Decision, HostRow, Instance, Participation, Pin, PinUse, Placement},
+    compose::{
+        Decision, HostRow, Instance, Participation, Pin, PinUse, Placement, ProjectActivity,
+    },
     networks::PODMAN_CLAIMS_TABLE,
 };
 use netnode_plan::{
@@ -78,6 +80,7 @@ const CLUSTER_TABLES: &[(&str, &[Decoder])] = &[
     (Instance::LABEL_TABLE, &[plugin_key, json_value]),
     (Decision::TABLE, &[plugin_key, json_value]),
     (Placement::TABLE, &[plugin_key, json_value]),
+    (ProjectActivity::TABLE, &[plugin_key, json_value]),
     (Pin::TABLE, &[plugin_key, json_value]),
     (PinUse::TABLE, &[plugin_key, json_value]),
 ];

@@ -9,6 +9,7 @@ mod endpoint_state;
 mod fault;
 mod inside;
 mod namesakes;
+pub(crate) mod placed;
 pub(crate) mod port_limits;
 mod ports;
 mod probe;

@@ -58,6 +58,10 @@ pub struct FoundContainer {
 pub struct ContainerDetails {
     /// The container's Compose project.
     pub project: Option<String>,
+    /// The container's service in its Compose file.
+    pub service: Option<String>,
+    /// If the container's restart policy is about to start it again, its exit code.
+    pub restarts_after: Option<i64>,
     /// Whether `docker compose run` created the container.
     pub is_one_off: bool,
     /// Whether the container has never run.
@@ -106,6 +110,8 @@ async fn details(config: &Config, listed: &ContainerSummary) -> ContainerDetails
     let uptime = started.and_then(|at| SystemTime::now().duration_since(at).ok());
     ContainerDetails {
         project: compose_project(&listed.labels).cloned(),
+        service: compose_service(&listed.labels).cloned(),
+        restarts_after: listed.is_restarting().then_some(inspected.state.exit_code),
         is_one_off: is_one_off(&listed.labels),
         is_new: listed.is_new(),
         is_unhealthy: health(&inspected) == Health::Unhealthy,

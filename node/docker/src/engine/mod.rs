@@ -231,17 +231,18 @@ impl Engine {
         self.get(&format!("/containers/json?all=1&{}", filters_query(wanted))).await
     }
 
-    /// Returns the `kill` events in a past time range. Docker retains only a few hundred events.
-    pub(crate) async fn kill_events(
+    /// Returns the containers' events with these actions in a past time range. Docker retains only a few hundred events.
+    pub(crate) async fn past_events(
         &self,
         within: Range<SystemTime>,
+        actions: &[&str],
     ) -> Result<Vec<Event>, EngineError> {
         let [since, until] = [within.start, within.end].map(|time| {
             let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
             format!("{}.{:09}", time.as_secs(), time.subsec_nanos())
         });
-        let kills = filters_query(&json!({ "type": ["container"], "event": ["kill"] }));
-        let path = format!("/events?since={since}&until={until}&{kills}");
+        let filters = filters_query(&json!({ "type": ["container"], "event": actions }));
+        let path = format!("/events?since={since}&until={until}&{filters}");
         let lines = self.exchange(Method::GET, &path, None).await?;
         Ok(serde_json::Deserializer::from_slice(&lines).into_iter().collect::<Result<_, _>>()?)
     }

@@ -18,6 +18,8 @@ pub(crate) struct ContainerSummary {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) image: String,
     pub(crate) command: String,
+    /// The creation time, in seconds since the Unix epoch.
+    pub(crate) created: u64,
     state: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) host_config: HostConfig,
@@ -163,6 +165,11 @@ impl RestartPolicy {
     pub(crate) fn is_enabled(&self) -> bool {
         !matches!(self.name.as_str(), "" | "no")
     }
+
+    /// Whether Docker restarts the container even after exit code 0.
+    pub(crate) fn is_permanent(&self) -> bool {
+        matches!(self.name.as_str(), "always" | "unless-stopped")
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -201,6 +208,9 @@ pub(crate) struct ContainerState {
     pub(crate) pid: u32,
     /// The time of the container's latest start, as an RFC 3339 timestamp.
     pub(crate) started_at: String,
+    /// The time at which the container last exited, as an RFC 3339 timestamp.
+    pub(crate) finished_at: String,
+    pub(crate) exit_code: i64,
     /// The reason why the latest start failed, or an empty string.
     pub(crate) error: String,
     pub(crate) health: Option<Health>,

@@ -1,5 +1,6 @@
 //! The services of Docker's containers.
 
+pub(crate) mod activity;
 pub(crate) mod backends;
 pub(crate) mod catalog;
 pub(crate) mod data;
