@@ -1,29 +1,67 @@
-//! Reports services that have no ready backend.
+//! Reports placed services that don't run, and other services that have no ready backend.
 
+use std::collections::BTreeSet;
+
+use netdb::Stopped;
 use netnode_api::{
+    compose::{PlacedServices, RunState, Severity},
     doctor::{Cause, Finding},
     values::HealthDetail,
 };
+use netnode_docker::listed_as;
 use netnode_plan::{
     host::lb::Idle,
     records::ServiceRecord,
     tables::backends::{NodeStatus, Serving},
 };
 
-use super::{fault, warning};
-use crate::{diagnose::list, services::Services};
+use super::{fault, limit, warning};
+use crate::{
+    diagnose::{Context, list, placed},
+    services::Services,
+};
 
 /// Maximum number of services reported individually.
 const MAX_FINDINGS: usize = 16;
 
+pub(super) async fn examine(context: &Context) -> Result<Vec<Finding>, Stopped> {
+    let placed = placed::read(context).await?.placed_services();
+    let mut findings = of_placement(&placed);
+    // A placed service is reported with its host, or has no reason to run.
+    let explained = placed.services.iter().filter(|it| {
+        it.state != RunState::Unknown && (it.running == 0 || it.severity != Severity::Ok)
+    });
+    let explained = explained.map(|it| placed::service_name(&it.project, &it.service)).collect();
+    findings.extend(of_backends(&context.services, &explained).await);
+    Ok(findings)
+}
+
+/// An orderly shutdown is only a note, so that it doesn't change the exit code of `doctor`.
+fn of_placement(placed: &PlacedServices) -> Vec<Finding> {
+    let all = placed.problems.iter().map(|it| Finding {
+        is_fault: it.severity == Severity::Fault,
+        ..fault(Cause::Container, it.told())
+    });
+    let mut findings = all.collect();
+    limit(&mut findings, MAX_FINDINGS, |more| {
+        let what = format!("placed services have {more} more problems; run `netdbctl compose ps`");
+        warning(Cause::Container, what)
+    });
+    findings
+}
+
 /// Returns a fault for each service whose backends are all unready, and one warning for the services without
 /// backends. A paused service gets only a warning, like a stopped service.
-pub(crate) async fn examine(services: &Services) -> Vec<Finding> {
+async fn of_backends(services: &Services, explained: &BTreeSet<String>) -> Vec<Finding> {
     // An error means that the node is stopping.
     let Ok(known) = services.backends(None).await else { return Vec::new() };
     let (mut findings, mut empty) = (Vec::new(), Vec::new());
     for (_, listed) in services.all().iter() {
         let (network, name) = (listed.record.network, &listed.record.name);
+        if explained.contains(&listed_as(name.as_str(), &listed.record.labels).to_ascii_lowercase())
+        {
+            continue;
+        }
         let Some(tally) = known.tally(network, name).filter(|it| it.ready == 0) else { continue };
         match known.of(network, name).unwrap_or_default() {
             [] => empty.push(name.to_string()),
