@@ -45,7 +45,7 @@ impl From<Vec<Step>> for Explanation {
 #[schemars(rename = "WhyStep")]
 pub struct Step {
     /// The name of the check: `source`, `resolver`, `name`, `port`, `backends`, `policy`, `path`, `firewall`,
-    /// `listener` or `connect`.
+    /// `listener`, `connect` or `placement`.
     pub check: String,
     /// The result of the check.
     pub result: StepResult,

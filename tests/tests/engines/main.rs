@@ -80,6 +80,7 @@ mod move_from_bridge;
 mod names;
 mod netavark;
 mod outside;
+mod placed_states;
 mod placement;
 mod plugin_startup;
 mod podman;

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped};
 use netnode_api::{
+    compose::{PlacedServices, Projects},
     endpoints::{Endpoint, EndpointState},
     hosts::{AllEndpoints, HostEndpoint},
     values::{CONTAINER_NAMES_LABEL, OTHER_NAMES_LABEL},
@@ -27,6 +28,7 @@ use crate::{
         doctor::docker::usages,
         host_names,
         namesakes::{self, Namesakes},
+        placed,
         survivors::hosts::{self, Absence, Absences, RESTART_COMMAND},
     },
 };
@@ -42,6 +44,8 @@ pub(super) struct Cluster {
     pub(super) services: Vec<ServiceRecord>,
     /// The hosts that have running or stopped Docker containers of each service.
     pub(super) usages: Usages,
+    pub(super) projects: Projects,
+    pub(super) placed: PlacedServices,
 }
 
 /// One endpoint of a container, and the node that hosts it.
@@ -65,7 +69,10 @@ impl Cluster {
         for info in members.iter_mut().filter(|it| it.name.is_none()) {
             info.name = names.remove(&info.member.id);
         }
+        let projects = placed::read(context).await?;
         Ok(Self {
+            placed: projects.placed_services(),
+            projects,
             context: context.clone(),
             own: context.db.id(),
             absences,

@@ -16,13 +16,13 @@ use netnode_plan::{
 
 use super::{
     cluster::{Cluster, Container},
-    copies, firewall,
+    copies, firewall, placed,
     remote::RemoteCheck,
     source::Source,
     state,
 };
 use crate::{
-    cluster::{projects, rpc},
+    cluster::rpc,
     diagnose::{
         Reason,
         advice::RECREATE_SERVICE,
@@ -48,7 +48,10 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
     let name = listed_as(service.name.as_str(), &service.labels);
     let fail = |detail| Reason::NoReadyBackend.fail("backends", detail);
     let mut hosts = cluster.usages.nodes(name, &service.network.to_string());
-    let projects = projects::read(&cluster.context.db).await.unwrap_or_default();
+    let projects = &cluster.projects;
+    if hosts.is_empty() {
+        hosts.extend(placed::named(cluster, None, name).map(|it| it.host_id.clone()));
+    }
     // Where another host holds the service, a container is a copy or has been refused. A lost host has no containers.
     for holder in projects.instances.iter().filter(|it| it.record.serves(name)) {
         if projects.is_only_holder(holder)
@@ -58,7 +61,7 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
         }
         hosts.retain(|it| !holder.is_lost || *it != holder.host_id);
     }
-    let holder = copies::explain_holder(&projects, "backends", name);
+    let holder = copies::explain_holder(projects, "backends", name);
     let hosts: Vec<NodeId> =
         hosts.iter().filter_map(|it| it.parse().ok()).take(MAX_QUERIED_HOSTS).collect();
     if hosts.is_empty() && holder.is_none() {
@@ -73,6 +76,9 @@ pub(super) async fn explain_empty_service(cluster: &Cluster, service: &ServiceRe
         }
         if let Some(found) = docker_container(cluster, node, &format!("service:{name}")).await {
             return explain_docker_container(cluster, "backends", &(node, found));
+        }
+        if let Some(step) = placed::explain_on_host(cluster, node, name) {
+            return step;
         }
         fail(format!("{subject} is on {}, but its state is unknown", cluster.host(node)))
             .with_advice("Run `systemctl status docker` and `docker ps --all` on that host.")
@@ -94,9 +100,10 @@ pub(super) async fn explain_pin(
     if *presence == Presence::Away {
         return Some(vec![explain_absence(cluster, "name", pin.node, &subject).await]);
     }
-    let name = format!("service:{}_{}", pin.project, pin.service);
-    let step = match docker_container(cluster, pin.node, &name).await {
+    let name = format!("{}_{}", pin.project, pin.service);
+    let step = match docker_container(cluster, pin.node, &format!("service:{name}")).await {
         Some(found) => explain_docker_container(cluster, "backends", &(pin.node, found)),
+        None if let Some(step) = placed::explain_on_host(cluster, pin.node, &name) => step,
         None => Reason::NoReadyBackend
             .fail("backends", format!("{subject} has not started on {}", cluster.host(pin.node)))
             .with_advice("Run `docker compose ps --all` on that host."),
@@ -177,8 +184,11 @@ async fn docker_container(cluster: &Cluster, node: NodeId, name: &str) -> Option
 pub(super) fn explain_docker_container(
     cluster: &Cluster,
     check: &str,
-    (node, found): &(NodeId, FoundContainer),
+    in_docker @ (node, found): &(NodeId, FoundContainer),
 ) -> Step {
+    if let Some(step) = placed::explain_ended(cluster, check, in_docker) {
+        return step;
+    }
     let subject = format!("the Docker container {} on {}", found.name, cluster.host(*node));
     let fail = |cause: Reason, what: &str| cause.fail(check, format!("{subject} {what}"));
     if let Some(fault) = state::check_running(found) {

@@ -10,6 +10,8 @@
 //! | `cluster` | a snapshot of the cluster's containers and hosts |
 //! | `remote` | requests to other hosts |
 //! | `source` | finding the source container |
+//! | `absent_client` | checking a client that has no running container |
+//! | `placed` | explaining a placed service that doesn't run, and a host that is behind |
 //! | `ambiguity` | warning about names that match unrelated containers |
 //! | `missing` | explaining why a name or address was not found |
 //! | `copies` | explaining which host has the names of a service with data |
@@ -27,6 +29,7 @@
 //! | `publications` | finding the published port that a destination refers to |
 //! | `outside` | the checks for a published port |
 
+mod absent_client;
 mod ambiguity;
 mod backends;
 mod cluster;
@@ -41,6 +44,7 @@ mod gateway;
 mod missing;
 mod name;
 mod outside;
+mod placed;
 mod policy;
 mod proxy;
 mod publications;
@@ -105,13 +109,19 @@ pub(crate) async fn explain(
     endpoints: impl Future<Output = Result<AllEndpoints, Stopped>>,
 ) -> Result<Explanation, WhyError> {
     let (cluster, progress) = check(context, request, endpoints, false).await?;
-    let steps = match progress {
+    let mut steps = match progress {
         Progress::Done(steps) => steps,
         Progress::Forward(node, request) => {
             let answer = remote::ask(&context.db, node, RemoteCheck::Explain(request)).await;
             answer.unwrap_or_else(|error| vec![error.step("source", &cluster.host(node))])
         }
     };
+    if let Some(denied) = source::check_siblings(&cluster, request)
+        && !steps.iter().any(|it| it.cause == denied.cause)
+    {
+        steps.retain(|it| it.check != denied.check);
+        steps.push(denied);
+    }
     let warning = ambiguity::check_source(&cluster, &request.from);
     Ok(warning.into_iter().chain(steps).collect::<Vec<_>>().into())
 }
@@ -200,9 +210,10 @@ async fn check(
         let problem = Problem::new(Code::Invalid, message);
         return Err(problem.with_hint("specify the destination as NAME:PORT").into());
     } else {
-        match source::find(&cluster, request).await? {
+        match Box::pin(source::find(&cluster, request, &to)).await? {
             Ok(source) => {
-                Progress::Done(container::check(&cluster, &source, &to, is_forwarded).await?)
+                let steps = container::check(&cluster, &source, &to, is_forwarded).await?;
+                Progress::Done([steps, placed::check_files(&cluster, source.project())].concat())
             }
             Err(progress) => progress,
         }

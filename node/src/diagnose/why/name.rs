@@ -19,7 +19,7 @@ use super::{
     cluster::{Cluster, Container, service_has_name, service_names},
     container::Checks,
     destination::Destination,
-    elsewhere, external, missing, policy,
+    elsewhere, external, missing, placed, policy,
     source::Source,
 };
 use crate::diagnose::{
@@ -207,6 +207,9 @@ async fn explain(checks: &Checks<'_>, servers: &[SocketAddr], failure: &Lookup) 
     if matches!(failure, Lookup::NoAnswer) && !is_resolver_alive(cluster, source, first).await {
         return Reason::ResolverBlocked.fail("resolver", format!("{} gets no response from netnode's resolver at {servers}", source.name))
             .with_advice("Check that no firewall rule inside the container blocks port 53, and run `netdbctl doctor` on its host.");
+    }
+    if !is_shared && let Some(step) = placed::explain_name(cluster, source.project(), short) {
+        return step;
     }
     if let Some(step) = super::ambiguity::explain_withheld(cluster, source, short).await {
         return step;

@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use netnode_api::{endpoints::Endpoint, why::Step};
 use netnode_plan::{
     access::{
-        self, ANY_SUBJECT, Connection, NONE, Rule, Target, Workload, Zone, entries, normalise,
+        self, ANY_SUBJECT, Connection, Identity, NONE, Rule, Target, Workload, Zone, entries,
+        normalise,
     },
     host::links::HOST,
     records::{Direction, NetworkRecord, Protocol},
@@ -55,6 +56,22 @@ pub(super) fn ingress(checks: &Checks<'_>, server: &Container, at: IpAddr) -> Op
         _ => from.to_string(),
     };
     Some(subject.step(is_allowed, &what, &rule_for(peer, server_port(to))))
+}
+
+/// Like [`ingress`], for a client that has no address. `peer` is its name in a rule, and `client` describes it.
+pub(super) fn of_identity(
+    cluster: &Cluster,
+    server: &Container,
+    (identity, peer): (&Identity, &str),
+    client: &str,
+    to: &Destination,
+) -> Option<Step> {
+    let subject = Subject::server(cluster, server, |it| it.id == server.endpoint.id)?;
+    // The client would have an address in the server's subnet.
+    let connection = Connection::Peer(identity, server.addresses().next()?);
+    let is_allowed = subject.workload.allows(connection, server_port(to));
+    let what = format!("connections from {client}{}", describe_port(to));
+    Some(subject.step(is_allowed, &what, &rule_for(peer.to_owned(), server_port(to))))
 }
 
 /// Checks a connection that leaves the container's networks. `name` is the name that DNS resolved to `address`.

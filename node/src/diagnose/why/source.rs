@@ -4,6 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use netdb::NodeId;
 use netnode_api::{
+    compose::RunState,
     endpoints::EndpointState,
     error::{Code, Problem},
     why::{Step, WhyRequest},
@@ -15,9 +16,10 @@ use netnode_plan::{
 };
 
 use super::{
-    Progress, WhyError,
+    Progress, WhyError, absent_client,
     cluster::{Cluster, Container},
-    missing, policy,
+    destination::{self, Destination},
+    missing, placed, policy,
 };
 use crate::{
     diagnose::{Reason, list},
@@ -84,6 +86,7 @@ impl Source {
 pub(super) async fn find(
     cluster: &Cluster,
     WhyRequest { from: text, to, .. }: &WhyRequest,
+    destination: &Destination,
 ) -> Result<Result<Source, Progress>, WhyError> {
     let (name, host) =
         text.split_once('@').map_or((text.as_str(), None), |(name, host)| (name, Some(host)));
@@ -111,9 +114,11 @@ pub(super) async fn find(
         let mut own = cluster.containers.iter().filter(|it| it.belongs_to(container));
         found = found.or(own.next().filter(|_| container.is_running));
         if found.is_none() {
-            return Ok(
-                Err(missing::explain_docker_container(cluster, "source", &in_docker).into()),
-            );
+            let mut steps = vec![missing::explain_docker_container(cluster, "source", &in_docker)];
+            if steps.iter().any(|it| it.cause == Some(Reason::NotRunning.code())) {
+                steps.extend(absent_client::check_container(cluster, container, destination).await);
+            }
+            return Ok(Err(Progress::Done(steps)));
         }
     }
     if let (None, Some(node)) = (found, cluster.find_host(text.trim_start_matches('@'))) {
@@ -123,6 +128,10 @@ pub(super) async fn find(
         found = Some(select(cluster, &host_endpoint_name(node), Some(node)).ok_or(problem)?);
     }
     let Some(found) = found else {
+        if let Some(steps) = absent_client::check_service(cluster, (name, host), destination).await
+        {
+            return Ok(Err(Progress::Done(steps)));
+        }
         let similar = missing::most_similar(
             name,
             cluster.containers.iter().flat_map(|it| it.endpoint.names()),
@@ -138,6 +147,16 @@ pub(super) async fn find(
     } else {
         Err(Progress::Forward(found.node, WhyRequest::new(&found.endpoint.id, to)))
     })
+}
+
+/// Returns a failed step if the source is a service that may not connect to itself from another container.
+pub(super) fn check_siblings(cluster: &Cluster, request: &WhyRequest) -> Option<Step> {
+    let (name, host) = match request.from.split_once('@') {
+        Some((name, host)) => (name, Some(cluster.find_host(host)?)),
+        None => (request.from.as_str(), None),
+    };
+    let to = destination::without_url(&request.to).parse().ok()?;
+    absent_client::check_siblings(cluster, (name, select(cluster, name, host)?), &to)
 }
 
 /// Finds the gateway of a local device by `DEVICE` or `DEVICE.NETWORK`.
@@ -211,10 +230,20 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
         let detail = format!("{name} on network {}: {why}", container.network());
         steps.push(Reason::Endpoint.fail("source", detail));
     }
+    steps.extend(check_crash_loop(cluster, found));
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
     let locals = cluster.context.endpoints_in(netns);
     Ok(Source { name, namespace, locals, members, networks, steps })
+}
+
+/// Warns about a client that runs only for the moment.
+fn check_crash_loop(cluster: &Cluster, client: &Container) -> Option<Step> {
+    let mut services =
+        client.endpoint.policy.services.iter().flat_map(|it| placed::named(cluster, None, it));
+    let looping = services.find(|it| it.is_self && it.state == RunState::Restarting)?;
+    let step = placed::explain(cluster, "source", looping)?;
+    Some(Step::warn("source", step.detail).with_advice(step.advice?))
 }
 
 fn not_found(what: &str, hint: &str) -> Problem {

@@ -11,11 +11,17 @@ const LOGS_ADVICE: &str = "Run `docker logs` on that host to see why the contain
 
 /// Explains a container that is stopped, or that runs only briefly between its restarts.
 pub(super) fn check_running(found: &FoundContainer) -> Option<Fault> {
-    let ContainerDetails { is_new, restarts, start_error, .. } = &found.details;
+    let ContainerDetails { is_new, restarts, restarts_after, start_error, .. } = &found.details;
     let fault = |what: &str, advice| Some(Reason::NotRunning.fault(what, advice));
     if found.is_running {
         let what = format!("exited, and Docker has just restarted it (restart {restarts})");
         return fault(&what, LOGS_ADVICE).filter(|_| *restarts > 0 && is_young(found));
+    }
+    if let Some(code) = restarts_after {
+        let what = format!(
+            "is not running, because it keeps exiting with code {code} and restarting (restart {restarts})"
+        );
+        return fault(&what, LOGS_ADVICE);
     }
     if !start_error.is_empty() {
         let what = format!("is not running, because Docker failed to start it: {start_error}");
@@ -92,6 +98,12 @@ mod tests {
             let said = explain(true, Some(details));
             assert!(said.contains(text), "{said}");
         }
+    }
+
+    #[test]
+    fn a_container_between_two_restarts_is_explained_with_its_exit_code() {
+        let said = explain(false, Some(json!({ "restarts": 7, "restarts_after": 3 })));
+        assert!(said.ends_with("keeps exiting with code 3 and restarting (restart 7)"), "{said}");
     }
 
     #[test]
