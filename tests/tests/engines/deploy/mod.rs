@@ -42,6 +42,14 @@ const INCLUDED: &str = r#"services:
 const FILES: &str = r#"mkdir data site secrets; echo row >data/old; echo one >site/index.html; echo old >site/old
 echo COLOUR=red >"app's \$.env"; echo MIGRATION=0 >.env; echo hunter2 >secrets/key
 chown 70:70 secrets/key; chmod 400 secrets/key; chmod 700 secrets"#;
+const RESTARTS: &str = r#"x-after-job: &after { job: { condition: service_completed_successfully } }
+services:
+  vpn: { image: bb, stop_signal: KILL, volumes: ["./conf:/conf:ro"] }
+  job: { image: bb, command: "sh -c 'exit $CODE'" }
+  side: { image: bb, stop_signal: KILL, network_mode: "service:vpn", depends_on: *after }
+  client: { image: bb, stop_signal: KILL, configs: [text], depends_on: *after }
+configs: { text: { content: $TEXT } }
+"#;
 const UP: &str = "netdbctl compose up";
 
 #[tokio::test]
@@ -54,6 +62,16 @@ async fn one_command_deploys_a_stack_on_two_hosts() {
     check_edits(a, b).await;
     check_conflicts(a, b).await;
     check_logins(a, b).await;
+}
+
+#[tokio::test]
+async fn a_repeated_deployment_makes_up_for_restarts() {
+    let Some(engines) = lab::start("a_repeated_deployment_makes_up_for_restarts").await else {
+        return;
+    };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    a.shell("mkdir shop").await.unwrap();
+    check_restarts(a, b).await;
 }
 
 #[tokio::test]
@@ -83,6 +101,7 @@ async fn with_compose(test: &str, variable: &str) {
     }
     deploy(a, b).await;
     check_edits(a, b).await;
+    check_restarts(a, b).await;
 }
 
 async fn deploy(a: &Machine, b: &Machine) {
@@ -143,6 +162,29 @@ async fn check_edits(a: &Machine, b: &Machine) {
         "index.html\ntwo\nold"
     );
     assert_eq!(starts(a).await, database);
+}
+
+/// Checks the changes that Compose ignores or forgets.
+async fn check_restarts(a: &Machine, b: &Machine) {
+    save([a, a], "side/compose.yml", RESTARTS);
+    let (up, read) = (format!("cd ../side && {UP}"), "netdbctl compose -p side exec");
+    let files =
+        "mkdir conf new; echo old >conf/it; echo new >new/it; echo 'TEXT=old\nCODE=0' >.env";
+    run(a, &format!("cd ../side; {files}; netdbctl compose place --ordered vpn side job")).await;
+    run(a, "cd ../side; netdbctl compose place --host b client").await;
+    run(a, &up).await;
+    let client = starts(b).await;
+    let edit = "cd ../side; mv conf old; mv new conf; echo 'TEXT=new\nCODE=1' >.env";
+    refused(a, &format!("{edit}; {up}"), &["a: vpn was restarted", "side on a", "client on b"])
+        .await;
+    assert_eq!(starts(b).await, client);
+    let output = run(a, &format!("echo 'TEXT=new\nCODE=0' >../side/.env; {up}")).await;
+    assert!(output.contains("a: side was restarted") && output.contains("b: client was recreated"));
+    assert_eq!(
+        run(a, &format!("{read} vpn cat /conf/it; {read} client cat /text")).await,
+        "new\nnew"
+    );
+    run(a, &format!("{read} side ip address show eth0")).await;
 }
 
 async fn check_conflicts(a: &Machine, b: &Machine) {

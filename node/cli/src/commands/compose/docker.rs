@@ -3,9 +3,9 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
-    io::Write,
+    io::{self, Write},
     path::{Component, Path, PathBuf},
-    process::{Command, Stdio},
+    process::{Command, Output, Stdio},
 };
 
 use netnode_api::compose::{PROJECT_LABEL, is_anonymous_volume, shell_word};
@@ -100,6 +100,14 @@ pub(super) fn project_directories() -> Result<BTreeSet<(String, PathBuf)>, Failu
     Ok(rows.map(|(project, directory)| (project.into(), directory.into())).collect())
 }
 
+/// The IDs of a project's containers, with the newest first, and without those of `docker compose run`.
+pub(super) fn container_ids(project: &str) -> Result<Vec<String>, Failure> {
+    let of_project = format!("label={COMPOSE_PROJECT}={project}");
+    let regular = "label=com.docker.compose.oneoff=False";
+    let ids = run(&["ps", "--all", "--quiet", "--filter", &of_project, "--filter", regular])?;
+    Ok(ids.lines().map(String::from).collect())
+}
+
 pub(super) fn networks() -> Result<Networks, Failure> {
     let format = format!("{{{{.Name}}}}\t{{{{.Label {PROJECT_LABEL:?}}}}}");
     let listed = run(&["network", "ls", "--format", &format])?;
@@ -188,6 +196,11 @@ pub(super) fn run_with(
         }
         child.wait_with_output()
     });
+    stdout_of(&arguments.join(" "), done)
+}
+
+/// The standard output of the Docker command `what`, if it has succeeded.
+pub(super) fn stdout_of(what: &str, done: io::Result<Output>) -> Result<String, Failure> {
     let why = match done {
         Ok(done) if done.status.success() => {
             return Ok(String::from_utf8_lossy(&done.stdout).into());
@@ -195,5 +208,5 @@ pub(super) fn run_with(
         Ok(done) => String::from_utf8_lossy(&done.stderr).trim().to_owned(),
         Err(error) => format!("{error}. Install Docker with its Compose plugin"),
     };
-    Err(Failure::Failed(format!("`docker {}` failed: {why}", arguments.join(" "))))
+    Err(Failure::Failed(format!("`docker {what}` failed: {why}")))
 }

@@ -191,16 +191,14 @@ fn find<'a>(pins: &'a [Pin], like: &Pin) -> Option<&'a Pin> {
 }
 
 fn containers(project: &str) -> Result<Containers, Failure> {
-    let of_project = format!("label=com.docker.compose.project={project}");
-    let regular = "label=com.docker.compose.oneoff=False";
-    let ids =
-        docker::run(&["ps", "--all", "--quiet", "--filter", &of_project, "--filter", regular])?;
+    let ids = docker::container_ids(project)?;
     let mut found = Containers::new();
-    if ids.trim().is_empty() {
+    if ids.is_empty() {
         return Ok(found);
     }
-    let inspect =
-        ["container", "inspect", "--format", ADDRESS_FORMAT].into_iter().chain(ids.lines());
+    let inspect = ["container", "inspect", "--format", ADDRESS_FORMAT]
+        .into_iter()
+        .chain(ids.iter().map(String::as_str));
     // Docker lists the newest container first, so the oldest running replica keeps its addresses.
     for line in docker::run(&inspect.collect::<Vec<_>>())?.lines() {
         let mut words = line.split_whitespace();

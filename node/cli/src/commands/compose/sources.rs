@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     env,
-    fs::File,
+    fs::{self, File},
     io::Read,
     path::{Path, PathBuf},
 };
@@ -13,7 +13,8 @@ use netnode_api::{
     compose::{Placement, shell_word},
     text_input,
 };
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 use super::{
     docker,
@@ -37,12 +38,8 @@ const DEFAULT_TARGET: &str = "compose.override.yml";
 const TARGET_PREFIX: &str = "compose.netnode-";
 /// Only this many bytes of a file are read. A generated file that was longer would count as edited.
 const MAX_FILE_BYTES: u64 = 4 << 20;
-/// A project that shows the variables that select the files. Only Compose knows exactly how it reads `.env`.
-const PROBE: &str = r#"services:
-  probe:
-    image: probe
-    labels: { files: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}" }
-"#;
+/// Separates two values in one text. No path or separator contains it.
+const BETWEEN_VALUES: char = '\u{1f}';
 
 /// The Compose files of a project.
 pub(super) struct Sources<'a> {
@@ -297,23 +294,32 @@ fn default_files(start: &Path) -> Vec<PathBuf> {
 
 /// The value of `COMPOSE_FILE` and its separator, from the environment or an environment file.
 fn file_variable(options: &Files) -> Result<Option<(String, String)>, Failure> {
-    #[derive(Deserialize)]
-    struct Probe {
-        services: BTreeMap<String, Labelled>,
+    // Starting Compose takes longer than most commands, so it is asked only if something mentions the variable.
+    let defaults = [PathBuf::from(".env"), options.linked_directory().join(".env")];
+    let mut files =
+        options.env_file.iter().map(PathBuf::from).chain(defaults).filter(|it| it.exists());
+    let is_silent =
+        |it: &Path| it.is_file() && fs::read_to_string(it).is_ok_and(|it| !it.contains("COMPOSE_"));
+    if ["COMPOSE_FILE", "COMPOSE_ENV_FILES"].iter().all(|it| env::var_os(it).is_none())
+        && files.all(|it| is_silent(&it))
+    {
+        return Ok(None);
     }
-    #[derive(Deserialize)]
-    struct Labelled {
-        labels: BTreeMap<String, String>,
-    }
+    let both = format!("${{COMPOSE_FILE:-}}{BETWEEN_VALUES}${{COMPOSE_PATH_SEPARATOR:-:}}");
+    let both = interpolate(options, &both)?;
+    let values = both.split_once(BETWEEN_VALUES).filter(|it| !it.0.is_empty());
+    Ok(values.map(|(files, separator)| (files.to_owned(), separator.to_owned())))
+}
+
+/// Replaces the variables in `text` with their values in the project. Only Compose knows exactly how it reads `.env`.
+pub(super) fn interpolate(options: &Files, text: &str) -> Result<String, Failure> {
+    let probe = json!({ "services": { "probe": { "image": "probe", "labels": { "it": text } } } });
     let options =
         Files { file: vec!["-".into()], project_name: Some("probe".into()), ..options.clone() };
     let words = [options.arguments(), vec!["config", "--format", "json"]].concat();
-    let probe: Probe = parse(&docker::run_with(&words, &[], Some(PROBE))?)?;
-    let value = |name: &str| {
-        let value = probe.services.get("probe")?.labels.get(name)?;
-        (!value.is_empty()).then(|| unescape(value))
-    };
-    Ok(value("files").zip(value("separator")))
+    let config: Value = parse(&docker::run_with(&words, &[], Some(&probe.to_string()))?)?;
+    let value = config.pointer("/services/probe/labels/it").and_then(Value::as_str);
+    Ok(value.map_or_default(unescape))
 }
 
 /// Parses the output of `docker compose config`. An error omits the position, because the user never sees that output.

@@ -3,9 +3,11 @@
 //! It has the privileges of the user who has logged in, and ends with its standard input.
 
 mod checkout;
+mod config;
 mod containers;
 mod output;
 mod paths;
+mod placement;
 mod services;
 
 use std::{env, io, os::unix::process::CommandExt, process::Command};
@@ -116,11 +118,12 @@ impl Agent<'_> {
                 copy.write(update, lines)?;
                 Reply::Done
             }
-            (Request::Place(words), Some(copy), _) => {
+            (Request::Place { project, words }, Some(copy), _) => {
+                copy.follow(&containers::of_project(&project)?);
                 Reply::Placed(copy.netdbctl(&words, lines).inspect_err(|_| copy.withdraw())?)
             }
             (Request::Prepare(preparation), Some(copy), _) => {
-                *services = Some(Services::prepare(preparation, copy, client, lines).await?);
+                *services = Some(placement::prepare(preparation, copy, client, lines).await?);
                 Reply::Done
             }
             (Request::Start(batch), Some(copy), Some(services)) => {
@@ -130,7 +133,12 @@ impl Agent<'_> {
                 Reply::Outcomes(services.reached(&names, client).await?)
             }
             (Request::Finish(is_complete), Some(copy), Some(services)) => {
-                services.finish(is_complete, copy, (client, host_id)).await?;
+                placement::finish(
+                    (&services.request.project, is_complete),
+                    copy,
+                    (client, host_id),
+                )
+                .await?;
                 Reply::Done
             }
             _ => return Err(Failure::Failed("the agent got a request out of order".into())),

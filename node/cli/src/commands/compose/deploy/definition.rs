@@ -133,15 +133,8 @@ fn named_paths(
             items.entry(plain(path)).or_default().users.insert(name.clone());
         }
         for mount in &service.volumes {
-            let volume = mount.source.to_str().and_then(|it| project.volumes.get(it));
-            let device = volume.and_then(|it| it.driver_opts.get("device")).map(Path::new);
-            let source = if mount.kind == "bind" { Some(&*mount.source) } else { device };
-            let Some(path) = source.filter(|it| it.is_absolute()).map(plain) else { continue };
-            let is_local = volume.is_none_or(|it| {
-                let kind = it.driver_opts.get("type").map(String::as_str);
-                MountContent::of_volume(&it.driver, kind) == MountContent::Data
-            });
-            if is_local && MountContent::of_bind(&path) == MountContent::Data {
+            let Some(path) = project.host_path(mount).map(plain) else { continue };
+            if MountContent::of_bind(&path) == MountContent::Data {
                 writable.extend((!mount.read_only).then(|| (path.clone(), name.clone())));
                 items.entry(path).or_default().users.insert(name.clone());
             }

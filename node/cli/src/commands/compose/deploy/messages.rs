@@ -28,11 +28,15 @@ pub(super) enum Request {
     Inspect(Inspection),
     Write(Update),
     /// Runs `netdbctl compose place` with these words. If that fails, the files that `Write` has created are removed.
-    Place(Vec<String>),
+    Place {
+        project: String,
+        words: Vec<String>,
+    },
     /// Updates the networks and the override file, and compares the containers with the files.
     Prepare(Preparation),
-    /// Creates or updates the containers of services, and restarts those for which the value is true.
-    Start(BTreeMap<String, bool>),
+    /// Creates or updates the containers of services. Each has the least [age](Report::age_us) of its dependencies with
+    /// `restart: true`, and is restarted if it has run for longer.
+    Start(BTreeMap<String, Option<i64>>),
     /// Waits briefly for started services to reach their goals.
     Await(BTreeSet<String>),
     /// Saves the records. The value tells whether all of the host's services have started.
@@ -51,12 +55,11 @@ pub(super) enum Reply {
     /// The output of `netdbctl compose place`.
     Placed(String),
     /// The services for which `Start` or `Await` has a result.
-    Outcomes(BTreeMap<String, Outcome>),
+    Outcomes(BTreeMap<String, Report>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Inspection {
-    pub(super) project: String,
     pub(super) directory: PathBuf,
     /// The project's directory on the sender, which may be a symbolic link to `directory` on this host too.
     pub(super) sender_directory: PathBuf,
@@ -99,11 +102,11 @@ pub(super) struct Update {
     /// The permissions of the project's directory, if it has to be created.
     pub(super) mode: u32,
     pub(super) revision: Revision,
-    pub(super) changes: BTreeMap<PathBuf, Change>,
+    pub(super) changes: BTreeMap<PathBuf, PathUpdate>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Change {
+pub(super) struct PathUpdate {
     pub(super) versions: Versions,
     pub(super) is_read_by_compose: bool,
     pub(super) action: Action,
@@ -161,6 +164,13 @@ pub(super) enum Outcome {
     /// The service has reached its goal.
     Reached,
     Failed(String),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) outcome: Outcome,
+    /// The time since the service was replaced or got new files. Unlike a date, it means the same on every host.
+    pub(super) age_us: Option<i64>,
 }
 
 /// The argument of an agent that only runs `docker` on the user's terminal.

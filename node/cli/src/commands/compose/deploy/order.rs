@@ -28,8 +28,8 @@ pub(super) struct Order<'a> {
     /// The phase of each wanted service on each of its hosts.
     phases: BTreeMap<String, BTreeMap<String, Phase>>,
     goals: BTreeMap<&'a str, Goal>,
-    /// The services with a container that was replaced or restarted.
-    replaced: BTreeSet<String>,
+    /// When each service, or a dependency that restarts it, was last replaced. The clock is the caller's.
+    replaced_us: BTreeMap<String, i64>,
 }
 
 fn goal_of(dependency: &Dependency) -> Goal {
@@ -55,13 +55,17 @@ impl<'a> Order<'a> {
             };
             let hosts = hosts_of(name).into_iter().map(|it| (it, Phase::Waiting));
             phases.insert(name.clone(), hosts.collect());
+            // A service loses its network when the container whose namespace it shares is replaced.
+            let mode = format!("service:{name}");
+            let sharing = project.services.iter().filter(|it| it.1.network_mode == mode);
+            open.extend(sharing.map(|it| it.0).filter(|it| enabled.contains(it)));
             for (needed, dependency) in &service.depends_on {
                 open.extend((dependency.required || enabled.contains(needed)).then_some(needed));
                 let goal: &mut Goal = goals.entry(needed.as_str()).or_default();
                 *goal = goal_of(dependency).max(*goal);
             }
         }
-        let mut order = Self { project, phases, goals, replaced: BTreeSet::new() };
+        let mut order = Self { project, phases, goals, replaced_us: BTreeMap::new() };
         order.block();
         order
     }
@@ -86,25 +90,30 @@ impl<'a> Order<'a> {
         remote.flat_map(|(name, _)| self.dependencies(name)).map(|it| it.0).collect()
     }
 
-    /// Takes the services that can start on a host now, each with whether a dependency requires its restart.
-    pub(super) fn take_ready(&mut self, host: &str) -> BTreeMap<String, bool> {
+    /// Takes the services that can start on a host now, each with the time since which it must have been restarted.
+    pub(super) fn take_ready(&mut self, host: &str) -> BTreeMap<String, Option<i64>> {
         let waiting = self.on(host).filter(|it| *it.1 == Phase::Waiting).map(|it| it.0);
         let ready = waiting.filter(|name| {
             self.dependencies(name).all(|(needed, it)| self.is_ready(needed, it) == Some(true))
         });
         let with_restart = ready.map(|name| {
-            let mut all = self.dependencies(name);
-            (name.clone(), all.any(|(needed, it)| it.restart && self.replaced.contains(needed)))
+            let restarting = self.dependencies(name).filter(|it| it.1.restart);
+            (name.clone(), restarting.filter_map(|it| self.replaced_us.get(it.0)).max().copied())
         });
         let ready: BTreeMap<_, _> = with_restart.collect();
-        ready.keys().for_each(|name| self.set(name, host, Phase::Starting));
+        for (name, replaced_us) in &ready {
+            self.set(name, host, Phase::Starting);
+            self.record_replacement(name, *replaced_us);
+        }
         ready
     }
 
+    pub(super) fn record_replacement(&mut self, service: &str, at_us: Option<i64>) {
+        let latest = at_us.max(self.replaced_us.get(service).copied());
+        self.replaced_us.extend(latest.map(|it| (service.to_owned(), it)));
+    }
+
     pub(super) fn record(&mut self, service: &str, host: &str, outcome: &Outcome) {
-        if matches!(outcome, Outcome::Recreated | Outcome::Restarted) {
-            self.replaced.insert(service.to_owned());
-        }
         let phase = match outcome {
             Outcome::Failed(why) => Phase::Failed(why.clone()),
             _ if *outcome == Outcome::Reached || self.goal(service) == Goal::Started => Phase::Done,

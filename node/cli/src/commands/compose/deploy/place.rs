@@ -47,7 +47,8 @@ pub(in crate::commands::compose) fn run(
         tell(io, &format!("{name}: would update {files}, and then check the placement"));
         return Ok(());
     }
-    links.send(&id, &Request::Place(words(options, request)));
+    links
+        .send(&id, &Request::Place { project: stack.project.name, words: words(options, request) });
     match links.next_reply(io) {
         Some((_, Reply::Placed(output))) => Ok(output
             .lines()

@@ -9,7 +9,7 @@ use super::{
     super::{assignment::words, model::unescape},
     definition::{Content, Item, Reason},
     hosts::Host,
-    messages::{Action, Change, Inspection, Inventory, Update},
+    messages::{Action, Inspection, Inventory, PathUpdate, Update},
     stack::Stack,
     versions::{Found, Stamp, Verdict, Versions, compare},
 };
@@ -68,7 +68,6 @@ pub(super) fn inspection(stack: &Stack, host: &Host) -> Inspection {
     let builds = builds(stack, host);
     let own = Some(stack.directory.clone()).filter(|_| host.is_self);
     Inspection {
-        project: stack.project.name.clone(),
         directory: own
             .or_else(|| host.directory.clone())
             .unwrap_or_else(|| stack.directory.clone()),
@@ -311,8 +310,8 @@ impl Shipment {
 }
 
 impl Offer {
-    fn change(&self, action: Action) -> Change {
-        Change {
+    fn change(&self, action: Action) -> PathUpdate {
+        PathUpdate {
             versions: self.versions.clone(),
             is_read_by_compose: self.is_read_by_compose,
             action,

@@ -1,3 +1,5 @@
+//! Tests what is sent to a host, and the order in which services start.
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -215,7 +217,7 @@ fn chain() -> Project {
     }))
 }
 
-fn names(batch: &BTreeMap<String, bool>) -> Vec<&String> {
+fn names(batch: &BTreeMap<String, Option<i64>>) -> Vec<&String> {
     batch.keys().collect()
 }
 
@@ -228,13 +230,15 @@ fn a_service_starts_when_its_dependencies_have_reached_their_goals() {
     for (service, host) in [("cache", "a"), ("cache", "b"), ("db", "a")] {
         order.record(service, host, &Outcome::Recreated);
     }
+    order.record_replacement("cache", Some(7));
+    order.record_replacement("db", Some(9));
     assert!(order.take_ready("b").is_empty());
     order.record("db", "a", &Outcome::Reached);
     assert_eq!(names(&order.take_ready("b")), ["migrate"]);
     order.record("migrate", "b", &Outcome::Started);
     assert!(order.take_ready("a").is_empty());
     order.record("migrate", "b", &Outcome::Reached);
-    assert_eq!(order.take_ready("a"), [("app".into(), true)].into());
+    assert_eq!(order.take_ready("a"), [("app".into(), Some(7))].into());
 }
 
 #[test]

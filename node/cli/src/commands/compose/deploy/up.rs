@@ -1,6 +1,9 @@
 //! `netdbctl compose up`, which sends a project's definition to its hosts, and starts the services in order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use netnode_api::{client::Client, compose::shell_word};
 use serde_json::json;
@@ -13,7 +16,7 @@ use super::{
     digest,
     hosts::{Cluster, Host},
     links::Links,
-    messages::{Goal, Outcome, Preparation, Reply, Request, Task, Update},
+    messages::{Goal, Outcome, Preparation, Reply, Report, Request, Task, Update},
     order::{Order, Phase},
     refuse,
     send::{self, Unreachable},
@@ -162,12 +165,15 @@ impl Deployment<'_> {
     /// Gives every idle host its next step, until none has one.
     fn start(&mut self, io: &mut Io<'_>) {
         self.unreachable.keys().for_each(|it| self.order.lose(it));
+        let began = Instant::now();
+        let now_us = || i64::try_from(began.elapsed().as_micros()).unwrap_or(i64::MAX);
         loop {
             for Host { id, .. } in self.hosts {
                 if !self.links.is_idle(id) {
                     continue;
                 }
-                let batch = self.order.take_ready(id);
+                let mut batch = self.order.take_ready(id);
+                batch.values_mut().flatten().for_each(|it| *it = now_us() - *it);
                 let awaited = self.order.on(id).filter(|it| *it.1 == Phase::Awaited);
                 let awaited: BTreeSet<_> = awaited.map(|it| it.0.clone()).collect();
                 if !batch.is_empty() {
@@ -179,7 +185,8 @@ impl Deployment<'_> {
             match self.links.next_reply(io) {
                 None => return,
                 Some((host, Reply::Outcomes(outcomes))) => {
-                    for (service, outcome) in outcomes {
+                    for (service, Report { outcome, age_us }) in outcomes {
+                        self.order.record_replacement(&service, age_us.map(|it| now_us() - it));
                         let state = progress(&outcome, self.order.goal(&service));
                         tell(io, &format!("{}: {service} {state}", self.links.name(&host)));
                         self.order.record(&service, &host, &outcome);

@@ -3,15 +3,12 @@
 use std::{
     collections::BTreeSet,
     env, fs,
-    io::Write,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use serde_json::{Value, json};
-
-use super::super::{model::unescape, sources};
-use crate::failure::Failure;
+use super::super::{docker::stdout_of, sources};
+use crate::{args::compose::Files, failure::Failure};
 
 /// The variables that every host sets for itself.
 const HOST_VARIABLES: [&str; 6] = ["HOME", "HOSTNAME", "LOGNAME", "PATH", "PWD", "USER"];
@@ -43,38 +40,16 @@ pub(super) fn interpolate(
     compose: &[String],
     text: &str,
 ) -> Result<String, Failure> {
-    let probe = json!({ "services": { "probe": { "image": "probe", "labels": { "it": text } } } });
-    let mut command = command_in(directory, "docker");
-    command.args(["compose", "-f", "-", "-p", "probe"]);
-    command.args(env_files(compose).flat_map(|it| ["--env-file", it]));
-    command.args(["config", "--format", "json"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let done = command.spawn().and_then(|mut child| {
-        child.stdin.take().map(|mut it| write!(it, "{probe}")).transpose()?;
-        child.wait_with_output()
-    });
-    let config: Value = sources::parse(&stdout_of("docker compose config", done)?)?;
-    let value = config.pointer("/services/probe/labels/it").and_then(Value::as_str);
-    Ok(value.map_or_default(unescape))
+    let in_directory = |it: &String| directory.join(it).display().to_string();
+    let env_file = env_files(compose).map(in_directory).collect();
+    let project_directory = Some(directory.display().to_string());
+    sources::interpolate(&Files { env_file, project_directory, ..Files::default() }, text)
 }
 
 /// The profiles that the project's environment enables.
 pub(super) fn profiles(directory: &Path, compose: &[String]) -> Result<BTreeSet<String>, Failure> {
     let list = interpolate(directory, compose, "${COMPOSE_PROFILES:-}")?;
     Ok(list.split(',').map(str::trim).filter(|it| !it.is_empty()).map(Into::into).collect())
-}
-
-/// The standard output of a command that has succeeded.
-pub(super) fn stdout_of(
-    what: &str,
-    done: std::io::Result<std::process::Output>,
-) -> Result<String, Failure> {
-    let why = match done {
-        Ok(it) if it.status.success() => return Ok(String::from_utf8_lossy(&it.stdout).into()),
-        Ok(it) => String::from_utf8_lossy(&it.stderr).trim().to_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(Failure::Failed(format!("`{what}` failed: {why}")))
 }
 
 /// Refuses a project that depends on a variable of this shell. The other hosts wouldn't have it, and a plain
@@ -98,7 +73,7 @@ pub(super) fn check_shell<'a>(
             for name in names {
                 command.env_remove(name);
             }
-            stdout_of("docker compose config", command.args(config).output()).ok()
+            stdout_of("compose config", command.args(config).output()).ok()
         };
         let with_all = without(&[]);
         if without(&named) != with_all {

@@ -29,7 +29,7 @@ use super::{
         variables::{self, command_in},
         versions::{Found, Record, Stamp},
     },
-    containers,
+    containers::{self, Container, Containers},
     output::Lines,
     paths::{self, PRIVATE_DIRECTORY},
 };
@@ -50,8 +50,15 @@ pub(super) struct State {
     pub(super) files: BTreeMap<PathBuf, Record>,
     /// A digest of the inputs and results of the last `netdbctl compose`.
     pub(super) prepared: String,
-    /// For each service, a digest of the inputs and results of its last `docker compose up`.
-    pub(super) started: BTreeMap<String, String>,
+    pub(super) started: BTreeMap<String, Started>,
+}
+
+/// A service as Compose has last left it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Started {
+    pub(super) containers: BTreeSet<String>,
+    pub(super) fingerprint: String,
+    pub(super) documents: String,
 }
 
 pub(super) struct Checkout {
@@ -61,8 +68,6 @@ pub(super) struct Checkout {
     lock: Option<File>,
     pub(super) state: State,
     saved: State,
-    /// The containers that the project had when the copy was opened.
-    pub(super) container_ids: Vec<String>,
     /// The real location of each inspected path, and its stamp at that time.
     inspected: BTreeMap<PathBuf, (PathBuf, Option<Stamp>)>,
     /// The paths that didn't exist before, with parents first.
@@ -77,10 +82,8 @@ impl Checkout {
     ) -> Result<(Self, Inventory), Failure> {
         let real = paths::resolve(&request.directory);
         let lock = real.exists().then(|| lock(&real, lines)).transpose()?;
-        // Compose must get the path through which it has seen the project, or it would recreate the containers.
-        let listed = containers::list(&request.project)?;
-        let mut known = listed.values().chain([&request.sender_directory]);
-        let directory = known.find(|it| paths::resolve(it) == real).unwrap_or(&request.directory);
+        let is_same = paths::resolve(&request.sender_directory) == real;
+        let directory = if is_same { &request.sender_directory } else { &request.directory };
         let state = read_state(&real)?;
         let mut inventory = Inventory { revision: state.revision.clone(), ..Inventory::default() };
         let mut inspected = BTreeMap::new();
@@ -119,11 +122,21 @@ impl Checkout {
             lock,
             saved: state.clone(),
             state,
-            container_ids: listed.keys().cloned().collect(),
             inspected,
             created: Vec::new(),
         };
         Ok((copy, inventory))
+    }
+
+    /// Uses the path through which Compose has created the containers. With another symbolic link, it would rename the
+    /// project or recreate them. Returns whether the path has changed.
+    pub(super) fn follow(&mut self, containers: &Containers) -> bool {
+        let used: BTreeSet<_> =
+            containers.values().flatten().filter_map(Container::directory).collect();
+        let real = paths::resolve(&self.directory);
+        let other =
+            used.iter().find(|it| !used.contains(&*self.directory) && paths::resolve(it) == real);
+        other.map(|it| self.directory = it.into()).is_some()
     }
 
     pub(super) fn directory(&self) -> &Path {
@@ -170,8 +183,7 @@ impl Checkout {
         }
         let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
         let is_first = self.state.files.is_empty();
-        let now_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let now_us = now_us.try_into().unwrap_or(i64::MAX);
+        let now_us = now_us();
         let mut moved: Option<PathBuf> = None;
         for (path, change) in update.changes {
             let Some((location, before)) = self.inspected.get(&path).cloned() else { continue };
@@ -208,11 +220,10 @@ impl Checkout {
             }
             let unchanged = self.state.files.get(&path).filter(|it| it.stamp == stamp);
             // Without earlier records, a later `ctime` may come from a backup or a `chown`, and isn't worth a restart.
-            let changed_us = match (unchanged, location.symlink_metadata()) {
-                (Some(record), _) => record.changed_us,
-                _ if is_first => Placement::modified_us(&location).unwrap_or(0).min(now_us),
-                (None, Ok(it)) => it.ctime() * 1_000_000 + it.ctime_nsec() / 1000,
-                (None, Err(_)) => now_us,
+            let changed_us = match unchanged {
+                Some(record) => record.changed_us,
+                None if is_first => Placement::modified_us(&location).unwrap_or(0).min(now_us),
+                None => paths::changed_us(&self.directory, &path).unwrap_or(now_us),
             };
             let (versions, is_read_by_compose) = (change.versions, change.is_read_by_compose);
             self.state
@@ -275,6 +286,12 @@ impl Checkout {
         self.saved.clone_from(&self.state);
         Ok(())
     }
+}
+
+/// The time in microseconds since the Unix epoch.
+pub(super) fn now_us() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_micros().try_into().unwrap_or(i64::MAX)
 }
 
 fn read_state(directory: &Path) -> Result<State, Failure> {

@@ -2,12 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Command,
     time::UNIX_EPOCH,
 };
 
-use netnode_lifecycle::docker::{COMPOSE_PROJECT, or_default};
+use netnode_lifecycle::docker::or_default;
 use serde::Deserialize;
 
 use super::super::{
@@ -25,6 +25,7 @@ pub(super) struct Container {
     pub(super) id: String,
     /// The ID of its image.
     pub(super) image: String,
+    created: String,
     pub(super) state: State,
     pub(super) config: Config,
     #[serde(deserialize_with = "or_default")]
@@ -87,8 +88,16 @@ impl Container {
 
     /// The time of its last start, in microseconds since the Unix epoch.
     pub(super) fn started_us(&self) -> Option<i64> {
-        let time = humantime::parse_rfc3339(&self.state.started_at).ok()?;
-        time.duration_since(UNIX_EPOCH).ok()?.as_micros().try_into().ok()
+        unix_us(&self.state.started_at)
+    }
+
+    pub(super) fn created_us(&self) -> Option<i64> {
+        unix_us(&self.created)
+    }
+
+    /// The directory in which Compose has created it.
+    pub(super) fn directory(&self) -> Option<&Path> {
+        self.config.labels.get("com.docker.compose.project.working_dir").map(Path::new)
     }
 
     /// Docker's IDs of its endpoints.
@@ -116,6 +125,11 @@ impl Container {
     }
 }
 
+fn unix_us(time: &str) -> Option<i64> {
+    let since = humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    since.as_micros().try_into().ok()
+}
+
 /// Whether all containers of a service have reached a goal or one has missed it, or `None` while that is open.
 pub(super) fn outcome(containers: &[Container], goal: Goal) -> Option<Outcome> {
     let outcomes: Vec<_> = containers.iter().map(|it| it.outcome(goal)).collect();
@@ -123,15 +137,9 @@ pub(super) fn outcome(containers: &[Container], goal: Goal) -> Option<Outcome> {
     failed.or_else(|| outcomes.iter().all(Option::is_some).then_some(Outcome::Reached))
 }
 
-/// The IDs of a project's containers, each with the directory in which Compose has created it.
-pub(super) fn list(project: &str) -> Result<BTreeMap<String, PathBuf>, Failure> {
-    let (of_project, regular) =
-        (format!("label={COMPOSE_PROJECT}={project}"), "label=com.docker.compose.oneoff=False");
-    let format = format!("{{{{.ID}}}}\t{{{{.Label \"{COMPOSE_PROJECT}.working_dir\"}}}}");
-    let words = ["ps", "--all", "--filter", &of_project, "--filter", regular, "--format", &format];
-    let listed = docker::run(&words)?;
-    let rows = listed.lines().filter_map(|it| it.split_once('\t'));
-    Ok(rows.map(|(id, directory)| (id.into(), directory.into())).collect())
+/// The containers of a project, without those of `docker compose run`.
+pub(super) fn of_project(project: &str) -> Result<Containers, Failure> {
+    inspect(docker::container_ids(project)?.iter())
 }
 
 /// Omits the containers that have been removed meanwhile.

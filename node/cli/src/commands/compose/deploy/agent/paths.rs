@@ -67,6 +67,15 @@ pub(super) fn stamp(path: &Path) -> io::Result<Option<Stamp>> {
     }))
 }
 
+/// The latest time at which a project's path can have changed, also by renaming a directory or a link above it.
+pub(super) fn changed_us(directory: &Path, path: &Path) -> Option<i64> {
+    let steps =
+        path.ancestors().filter(|it| !it.as_os_str().is_empty()).map(|it| directory.join(it));
+    let target = directory.join(path).metadata().ok()?;
+    let all = steps.filter_map(|it| it.symlink_metadata().ok()).chain([target]);
+    all.map(|it| it.ctime() * 1_000_000 + it.ctime_nsec() / 1000).max()
+}
+
 /// Creates or replaces a path. Nobody else can read it before it has its owner and permissions.
 pub(super) fn put(path: &Path, stamp: &Stamp, content: &[u8]) -> io::Result<()> {
     let (user, group, mode) =

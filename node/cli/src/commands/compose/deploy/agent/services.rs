@@ -1,32 +1,25 @@
 //! Starts this host's services with Compose, so that a plain `docker compose up` finds nothing to recreate.
 //!
 //! Compose is skipped only for a running service whose configuration, image and containers are the same as when Compose
-//! last handled it.
+//! last handled it. Restarts are decided from times and not from events, so that a repeated command makes up for them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    env, fs,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Command,
-    thread,
     time::Duration,
 };
 
-use netnode_api::{
-    client::Client,
-    compose::{Placement, Projects},
-};
-use serde_json::{Value, json};
+use netnode_api::client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::{
     super::{
-        super::{assignment::version_of, docker, model::unescape, sources},
-        digest,
-        messages::{Outcome, Preparation},
-        variables::stdout_of,
+        super::{assignment::version_of, docker},
+        messages::{Outcome, Preparation, Report},
     },
-    checkout::Checkout,
+    checkout::{Checkout, Started, now_us},
+    config::Config,
     containers::{self, Container, Containers},
     output::{self, Lines},
 };
@@ -39,120 +32,65 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a service's clients wait for netnode to announce it. A copy of a service is never announced.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
-/// The keys with which a container refers to another container's ID.
-const SHARING_KEYS: [&str; 5] = ["ipc", "links", "network_mode", "pid", "volumes_from"];
+/// An age shrinks by its time in transit, which must not make an earlier change look newer than a later start.
+const TRANSIT_MARGIN_US: i64 = 1_000_000;
+
+/// The reason for each service that has failed.
+type Failures<'a> = BTreeMap<&'a String, String>;
 
 pub(super) struct Services {
-    request: Preparation,
-    /// The output of `docker compose config` on this host.
-    config: Value,
+    pub(super) request: Preparation,
+    config: Config,
     containers: Containers,
     /// The IDs that the names of the containers' images had at the start.
     images: BTreeMap<String, String>,
     has_stable_hash: Option<bool>,
-    /// The services that this command has started or restarted.
-    changed: BTreeSet<String>,
+    /// The services that this command has brought up to date, each with whether that has started a container.
+    handled: BTreeMap<String, bool>,
 }
 
 impl Services {
-    pub(super) async fn prepare(
+    pub(super) fn new(
         request: Preparation,
-        copy: &mut Checkout,
-        client: &Client,
-        lines: Lines<'_>,
-    ) -> Result<Self, Failure> {
-        let projects = client.projects().await?;
-        let own = projects.own_placement(&request.project);
-        let is_prepared = copy.state.prepared == prepared(&request, copy, &projects)
-            && !projects
-                .remote_holders(&request.project)
-                .any(|it| request.services.contains_key(&it.record.service));
-        let read_config = |copy: &Checkout| {
-            let mut command = copy.compose();
-            command.args(["config", "--format", "json", "--"]).args(request.services.keys());
-            sources::parse::<Value>(&stdout_of("docker compose config", command.output())?)
-        };
-        let (config, containers) = thread::scope(|scope| {
-            let config = (is_prepared && !request.services.is_empty())
-                .then(|| scope.spawn(|| read_config(copy)));
-            let containers = containers::inspect(copy.container_ids.iter()).and_then(|all| {
-                let images = all.values().flatten().map(|it| &it.config.image).collect();
-                Ok((containers::images(&images)?, all))
-            });
-            (config.and_then(|it| it.join().ok()), containers)
-        });
-        let (images, containers) = containers?;
-        // `docker system prune` removes the networks that no container runs on.
-        let runs =
-            |name| containers.get(name).is_some_and(|it| it.iter().any(Container::is_running));
-        let has_networks = request.services.keys().all(runs) || {
-            let present = docker::networks()?;
-            own.is_some_and(|it| it.networks.iter().all(|it| present.contains_key(it)))
-        };
-        let mut config = config.filter(|_| has_networks);
-        if !is_prepared || !has_networks {
-            copy.netdbctl(&[], lines)?;
-            copy.state.prepared = prepared(&request, copy, &client.projects().await?);
-            config = (!request.services.is_empty()).then(|| read_config(copy));
-        }
-        let config = config.transpose()?.unwrap_or_default();
-        let (has_stable_hash, changed) = Default::default();
-        let services = Self { request, config, containers, images, has_stable_hash, changed };
-        services.check_name(copy)?;
-        Ok(services)
-    }
-
-    fn check_name(&self, copy: &Checkout) -> Result<(), Failure> {
-        let project = &self.request.project;
-        match self.config.get("name").and_then(Value::as_str).filter(|it| it != project) {
-            Some(other) => Err(Failure::Failed(format!(
-                "Compose names the project in {} {other} instead of {project}. Add `COMPOSE_PROJECT_NAME={project}` to \
-                 the project's .env file",
-                copy.directory().display()
-            ))),
-            None => Ok(()),
+        config: Config,
+        containers: Containers,
+        images: BTreeMap<String, String>,
+    ) -> Self {
+        Self {
+            request,
+            config,
+            containers,
+            images,
+            has_stable_hash: None,
+            handled: BTreeMap::new(),
         }
     }
 
+    /// See [`Request::Start`](super::super::messages::Request::Start).
     pub(super) async fn start(
         &mut self,
-        batch: &BTreeMap<String, bool>,
+        batch: &BTreeMap<String, Option<i64>>,
         copy: &mut Checkout,
         client: &Client,
         lines: Lines<'_>,
-    ) -> Result<BTreeMap<String, Outcome>, Failure> {
+    ) -> Result<BTreeMap<String, Report>, Failure> {
+        let began_us = now_us();
         let before: BTreeMap<_, _> = batch.keys().map(|it| (it, self.starts(it))).collect();
-        let mut failed: BTreeMap<_, _> =
-            batch.keys().filter_map(|it| Some((it, self.moved_home(it)?))).collect();
-        let wanted = batch.keys().filter(|it| !failed.contains_key(it));
-        let outdated: Vec<_> = wanted.filter(|it| !self.is_current(it, copy)).collect();
-        if let Err(why) = self.up(&outdated, copy, lines)? {
-            // Find the services at fault. A job that has started must not run twice.
-            for name in &outdated {
-                let has_started = |it: &Container| it.state.status != "created";
-                let is_done = before.get(name) != Some(&self.starts(name))
-                    && self.of(name).iter().all(has_started);
-                if outdated.len() == 1 {
-                    failed.insert(name, why.clone());
-                } else if !is_done {
-                    failed.extend(self.up(&[name], copy, lines)?.err().map(|it| (*name, it)));
-                }
-            }
-        }
-        let is_untouched = |name: &String| before.get(name) == Some(&self.starts(name));
-        let stale = batch.iter().filter(|(name, is_told)| {
-            !failed.contains_key(name)
-                && !self.of(name).is_empty()
-                && (self.has_newer_files(name, copy) || (**is_told && is_untouched(name)))
+        let mut failed = self.update(batch.keys().collect(), copy, lines)?;
+        let stale = batch.iter().filter(|(name, age_us)| {
+            let changed_us = self.files_changed_us(name, copy).max(age_us.map(|it| began_us - it));
+            let running = self.of(name).iter().filter(|it| it.is_running());
+            let mut old = running.filter_map(Container::started_us).filter(|it| *it < began_us);
+            !failed.contains_key(name) && old.any(|it| Some(it) < changed_us)
         });
         let stale: Vec<_> = stale.map(|it| it.0).collect();
         if !stale.is_empty() {
             let mut restart = copy.compose();
-            let done =
-                output::step(restart.args(["restart", "--no-deps", "--"]).args(&stale), lines);
-            failed.extend(
-                done.err().iter().flat_map(|why| stale.iter().map(|it| (*it, why.clone()))),
-            );
+            if let Err(why) =
+                output::step(restart.args(["restart", "--no-deps", "--"]).args(&stale), lines)
+            {
+                failed.extend(stale.iter().map(|it| (*it, why.clone())));
+            }
             self.refresh()?;
         }
         let mut outcomes = BTreeMap::new();
@@ -166,13 +104,18 @@ impl Services {
                 None => Outcome::Started,
             };
             if !matches!(outcome, Outcome::Failed(_)) {
-                copy.state.started.insert(name.clone(), self.fingerprint(name));
-                self.changed.extend((after != before).then(|| name.clone()));
+                copy.state.started.insert(name.clone(), self.record(name));
+                self.handled.insert(name.clone(), after != before);
             }
             outcomes.insert(name.clone(), outcome);
         }
         self.wait_until_announced(outcomes.keys(), client).await?;
-        Ok(outcomes)
+        let report = |(name, outcome): (String, Outcome)| {
+            let is_replaced = matches!(outcome, Outcome::Recreated | Outcome::Restarted);
+            let age_us = if is_replaced { Some(0) } else { self.age_us(&name, copy) };
+            (name, Report { outcome, age_us })
+        };
+        Ok(outcomes.into_iter().map(report).collect())
     }
 
     /// Returns the services that have reached or missed their goals, after at most one interval.
@@ -180,27 +123,23 @@ impl Services {
         &mut self,
         names: &BTreeSet<String>,
         client: &Client,
-    ) -> Result<BTreeMap<String, Outcome>, Failure> {
+    ) -> Result<BTreeMap<String, Report>, Failure> {
         let mut outcomes = self.outcomes(names);
         if outcomes.is_empty() {
             sleep(POLL_INTERVAL).await;
-            let mut found =
-                containers::inspect(names.iter().flat_map(|it| self.of(it)).map(|it| &it.id))?;
-            for name in names {
-                match found.remove(name) {
-                    Some(all) => drop(self.containers.insert(name.clone(), all)),
-                    None => {
-                        drop(outcomes.insert(
-                            name.clone(),
-                            Outcome::Failed("its container was removed".into()),
-                        ))
-                    }
-                }
-            }
+            let ids = names.iter().flat_map(|it| self.of(it)).map(|it| &it.id);
+            let found = containers::inspect(ids)?;
+            let removed = names.iter().filter(|it| !found.contains_key(*it));
+            let why = Outcome::Failed("its container was removed".into());
+            outcomes.extend(removed.map(|it| (it.clone(), why.clone())));
+            self.containers.extend(found);
             outcomes.extend(self.outcomes(names));
         }
         self.wait_until_announced(outcomes.keys(), client).await?;
-        Ok(outcomes)
+        Ok(outcomes
+            .into_iter()
+            .map(|(name, outcome)| (name, Report { outcome, age_us: None }))
+            .collect())
     }
 
     fn outcomes(&self, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
@@ -211,42 +150,8 @@ impl Services {
         names.iter().filter_map(outcome).collect()
     }
 
-    /// Saves the records, and tells the cluster which revision runs here.
-    pub(super) async fn finish(
-        &self,
-        is_complete: bool,
-        copy: &mut Checkout,
-        (client, host_id): (&Client, &str),
-    ) -> Result<(), Failure> {
-        let projects = client.projects().await?;
-        let Some(before) = projects.own_placement(&self.request.project) else { return Ok(()) };
-        copy.state.started.retain(|name, _| before.services.contains(name));
-        copy.save()?;
-        let mut row = Placement { is_ordered: true, ..before.clone() };
-        // The override file is right for the files that were sent, even if it didn't have to be written again.
-        let sent = copy.state.files.iter().filter(|it| it.1.is_read_by_compose);
-        let sent: BTreeSet<_> =
-            sent.filter_map(|it| copy.directory().join(it.0).canonicalize().ok()).collect();
-        for (path, modified_us) in &mut row.inputs {
-            if fs::canonicalize(path).is_ok_and(|it| sent.contains(&it)) {
-                *modified_us = Placement::modified_us(path.as_ref()).unwrap_or(*modified_us);
-            }
-        }
-        if is_complete {
-            row.revision.clone_from(&copy.state.revision);
-        }
-        if row != *before {
-            client.store(host_id, &row).await?;
-        }
-        Ok(())
-    }
-
     fn of(&self, service: &str) -> &[Container] {
         self.containers.get(service).map_or(&[], Vec::as_slice)
-    }
-
-    fn definition(&self, service: &str) -> &Value {
-        self.config.get("services").and_then(|it| it.get(service)).unwrap_or(&Value::Null)
     }
 
     /// The time of the last start of each of a service's containers, by ID.
@@ -254,109 +159,128 @@ impl Services {
         self.of(service).iter().map(|it| (it.id.clone(), it.state.started_at.clone())).collect()
     }
 
-    /// A digest of everything by which Compose decides whether to recreate a service, apart from its image.
-    fn fingerprint(&self, service: &str) -> String {
-        let definition = self.definition(service);
-        let ids = |name: &str| Vec::from_iter(self.of(name).iter().map(|it| &it.id));
-        let shares = SHARING_KEYS.iter().any(|it| definition.get(it).is_some());
-        let needed = definition.get("depends_on").and_then(Value::as_object).filter(|_| shares);
-        let needed: Vec<_> = needed.into_iter().flatten().map(|it| ids(it.0)).collect();
-        // The service refers to these resources by key, or as the `source` of an entry.
-        let resources = ["networks", "volumes", "configs", "secrets"].map(|kind| {
-            let keys: Vec<_> = match definition.get(kind) {
-                Some(Value::Object(all)) => all.keys().map(String::as_str).collect(),
-                Some(Value::Array(all)) => {
-                    all.iter().filter_map(|it| it.get("source")?.as_str()).collect()
-                }
-                _ => Vec::new(),
-            };
-            Vec::from_iter(keys.into_iter().map(|key| self.config.get(kind)?.get(key)))
-        });
-        digest(json!([definition, resources, ids(service), needed]).to_string())
+    fn record(&self, service: &str) -> Started {
+        Started {
+            containers: self.starts(service).into_keys().collect(),
+            fingerprint: self.config.fingerprint(service, &self.containers),
+            documents: self.config.documents(service),
+        }
     }
 
     fn is_current(&self, service: &str, copy: &Checkout) -> bool {
-        let policy = self.definition(service).get("pull_policy").and_then(Value::as_str);
         let is_current = |it: &Container| {
             it.is_running() && self.images.get(&it.config.image) == Some(&it.image)
         };
         self.request.options.is_empty()
-            && matches!(policy, None | Some("missing" | "if_not_present" | "never"))
+            && !self.config.renews_image(service)
             && !self.of(service).is_empty()
             && self.of(service).iter().all(is_current)
-            && copy.state.started.get(service) == Some(&self.fingerprint(service))
+            && copy.state.started.get(service) == Some(&self.record(service))
     }
 
-    /// Compose ignores mounted files, and a running container doesn't even see a file that was replaced.
-    fn has_newer_files(&self, service: &str, copy: &Checkout) -> bool {
+    /// The last change of a mounted file. Compose ignores it, and a running container doesn't even see a replaced file.
+    fn files_changed_us(&self, service: &str, copy: &Checkout) -> Option<i64> {
         let mounted = self.request.services.get(service).into_iter().flat_map(|it| &it.mounted);
         let records = mounted.flat_map(|root: &PathBuf| {
             copy.state.files.range(root.clone()..).take_while(move |it| it.0.starts_with(root))
         });
-        let changed_us = records.map(|it| it.1.changed_us).max();
-        let running = self.of(service).iter().filter(|it| it.is_running());
-        running.filter_map(Container::started_us).any(|it| Some(it) < changed_us)
+        records.map(|it| it.1.changed_us).max()
     }
 
-    /// Refuses to move a service to an empty directory, because `~` means another home under `sudo` or in this login.
-    fn moved_home(&self, service: &str) -> Option<String> {
-        let home = env::home_dir().filter(|it| it.parent().is_some())?;
-        let mounts = self.definition(service).get("volumes")?.as_array()?;
-        mounts.iter().find_map(|mount| {
-            let path = |key| Some(PathBuf::from(unescape(mount.get(key)?.as_str()?)));
-            let (source, target) = (path("source")?, path("target")?);
-            let rest = source.strip_prefix(&home).ok()?;
-            let mut all = self.of(service).iter().flat_map(|it| &it.mounts);
-            let is_in_home = |it: &Path| it.starts_with("/home") || it.starts_with("/root");
-            let old = &all.find(|it| it.destination == target)?.source;
-            (*old != source && old.ends_with(rest) && is_in_home(old)).then(|| {
-                format!(
-                    "it has {}, but would get {} from this user's home. Write the absolute path into the Compose file, \
-                     or run `docker compose up -d` there as the right user",
-                    old.display(),
-                    source.display()
-                )
-            })
-        })
+    /// The time since a service was last created, or got new files.
+    fn age_us(&self, service: &str, copy: &Checkout) -> Option<i64> {
+        let created_us = self.of(service).iter().filter_map(Container::created_us).max();
+        let age_us = now_us() - created_us.max(self.files_changed_us(service, copy))?;
+        (age_us >= 0).then_some(age_us + TRANSIT_MARGIN_US)
+    }
+
+    /// Lets Compose create, recreate and start the services that may need it.
+    fn update<'a>(
+        &mut self,
+        mut names: Vec<&'a String>,
+        copy: &Checkout,
+        lines: Lines<'_>,
+    ) -> Result<Failures<'a>, Failure> {
+        names.retain(|it| !self.is_current(it, copy));
+        if !names.is_empty() && self.has_stable_hash.is_none() {
+            let version = version_of(&docker::run(&["compose", "version", "--short"])?);
+            self.has_stable_hash = Some(version.is_none_or(|it| it >= FIRST_WITH_STABLE_HASH));
+        }
+        let mut failed: Failures<'_> =
+            names.iter().filter_map(|it| Some((*it, self.refusal(it)?))).collect();
+        names.retain(|it| !failed.contains_key(it));
+        let (forced, usual): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| {
+            let (old, new) = (copy.state.started.get(*name), self.record(name));
+            old.is_some_and(|it| it.containers == new.containers && it.documents != new.documents)
+        });
+        for (group, option) in [(usual, None), (forced, Some("--force-recreate"))] {
+            let before: Vec<_> = group.iter().map(|it| self.starts(it)).collect();
+            let Err(why) = self.up(&group, option, copy, lines)? else { continue };
+            // Find the services at fault. A job that has started must not run twice.
+            for (name, before) in group.iter().zip(before) {
+                let has_started = |it: &Container| it.state.status != "created";
+                if group.len() == 1 {
+                    failed.insert(name, why.clone());
+                } else if before == self.starts(name) || !self.of(name).iter().all(has_started) {
+                    failed
+                        .extend(self.up(&[name], option, copy, lines)?.err().map(|it| (*name, it)));
+                }
+            }
+        }
+        Ok(failed)
+    }
+
+    fn refusal(&self, service: &str) -> Option<String> {
+        // `create` would also replace the container of an optional dependency that must stay as it is.
+        let needed = self.config.all_dependencies(service).into_iter();
+        let mut left = needed
+            .filter(|it| self.has_stable_hash == Some(false) && !self.handled.contains_key(*it));
+        let (major, minor) = FIRST_WITH_STABLE_HASH;
+        let left = left.next().map(|it| {
+            format!("Compose before {major}.{minor} can't update it without service {it}")
+        });
+        left.or_else(|| self.config.moved_home(service, self.of(service)))
     }
 
     /// Runs Compose for these services alone. The inner error is Compose's.
     fn up(
         &mut self,
         names: &[&String],
+        option: Option<&str>,
         copy: &Checkout,
         lines: Lines<'_>,
     ) -> Result<Result<(), String>, Failure> {
         if names.is_empty() {
             return Ok(Ok(()));
         }
-        let has_stable_hash = match self.has_stable_hash {
-            Some(known) => known,
-            None => version_of(&docker::run(&["compose", "version", "--short"])?)
-                .is_none_or(|it| it >= FIRST_WITH_STABLE_HASH),
-        };
-        self.has_stable_hash = Some(has_stable_hash);
+        let starts = self.has_stable_hash == Some(true);
         let mut command = copy.compose();
-        command.args(if has_stable_hash {
-            &["up", "--detach", "--no-deps"][..]
-        } else {
-            &["create"]
-        });
-        let mut done =
-            output::step(command.args(&self.request.options).arg("--").args(names), lines);
+        command.args(if starts { &["up", "--detach", "--no-deps"][..] } else { &["create"] });
+        let mut done = output::step(
+            command.args(&self.request.options).args(option).arg("--").args(names),
+            lines,
+        );
         self.refresh()?;
-        let all = names.iter().flat_map(|it| self.of(it));
-        let stopped = all.filter(|it| matches!(&*it.state.status, "created" | "exited"));
-        let stopped: Vec<_> = stopped.map(|it| &it.id).collect();
-        if !has_stable_hash && done.is_ok() && !stopped.is_empty() {
-            done = output::step(Command::new("docker").arg("start").args(stopped), &mut drop);
+        // With `--pull` or `--build`, `create` may also have replaced the container of a dependency.
+        let earlier = self
+            .handled
+            .keys()
+            .flat_map(|it| self.of(it))
+            .filter(|it| it.state.status == "created");
+        let own = names.iter().flat_map(|it| self.of(it));
+        let own =
+            own.filter(|it| done.is_ok() && matches!(&*it.state.status, "created" | "exited"));
+        let stopped: Vec<_> = earlier.chain(own).map(|it| &it.id).collect();
+        if !starts && !stopped.is_empty() {
+            done = done
+                .and(output::step(Command::new("docker").arg("start").args(stopped), &mut drop));
             self.refresh()?;
         }
         Ok(done)
     }
 
     fn refresh(&mut self) -> Result<(), Failure> {
-        self.containers = containers::inspect(containers::list(&self.request.project)?.keys())?;
+        self.containers = containers::of_project(&self.request.project)?;
         Ok(())
     }
 
@@ -367,7 +291,7 @@ impl Services {
         client: &Client,
     ) -> Result<(), Failure> {
         let is_needed = |name: &&String| {
-            self.changed.contains(*name)
+            self.handled.get(*name) == Some(&true)
                 && self.request.services.get(*name).is_some_and(|it| it.has_remote_client)
         };
         let running =
@@ -390,12 +314,4 @@ impl Services {
         }
         Ok(())
     }
-}
-
-/// A digest of what `netdbctl compose` reads and writes.
-fn prepared(request: &Preparation, copy: &Checkout, projects: &Projects) -> String {
-    let own = projects.own_placement(&request.project).cloned().unwrap_or_default();
-    let file = fs::read(&own.file).ok().map(digest);
-    let row = Placement { inputs: BTreeMap::new(), revision: None, is_ordered: true, ..own };
-    digest(json!([request.shape, copy.options(), row, file]).to_string())
 }

@@ -1,0 +1,106 @@
+//! Keeps this host's networks, override file and placement in step with the files that it has received.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, thread,
+};
+
+use netnode_api::{
+    client::Client,
+    compose::{Placement, Projects},
+};
+use serde_json::json;
+
+use super::{
+    super::{super::docker, digest, messages::Preparation},
+    checkout::Checkout,
+    config::Config,
+    containers::{self, Container},
+    output::Lines,
+    services::Services,
+};
+use crate::failure::Failure;
+
+/// Runs `netdbctl compose`, unless its inputs and results are as they were, and reads the project and its containers.
+pub(super) async fn prepare(
+    request: Preparation,
+    copy: &mut Checkout,
+    client: &Client,
+    lines: Lines<'_>,
+) -> Result<Services, Failure> {
+    let (project, projects) = (&request.project, client.projects().await?);
+    let is_held_elsewhere = projects
+        .remote_holders(project)
+        .any(|it| request.services.contains_key(&it.record.service));
+    let is_prepared =
+        copy.state.prepared == prepared(&request, copy, &projects) && !is_held_elsewhere;
+    let (config, found) = thread::scope(|scope| {
+        let config =
+            is_prepared.then(|| scope.spawn(|| Config::read(copy, request.services.keys())));
+        let found = containers::of_project(project).and_then(|all| {
+            let images = all.values().flatten().map(|it| &it.config.image).collect();
+            Ok((containers::images(&images)?, all))
+        });
+        (config.and_then(|it| it.join().ok()?.ok()), found)
+    });
+    let (images, containers) = found?;
+    let has_moved = copy.follow(&containers);
+    // `docker system prune` removes the networks that no container runs on.
+    let runs = |name| containers.get(name).is_some_and(|it| it.iter().any(Container::is_running));
+    let present = (!request.services.keys().all(runs)).then(docker::networks).transpose()?;
+    let has_networks = |config: &Config| {
+        present.as_ref().is_none_or(|present| config.networks().all(|it| present.contains_key(it)))
+    };
+    let config = if let Some(config) = config.filter(|it| !has_moved && has_networks(it)) {
+        config
+    } else {
+        copy.netdbctl(&[], lines)?;
+        copy.state.prepared = prepared(&request, copy, &client.projects().await?);
+        Config::read(copy, request.services.keys())?
+    };
+    if let Some(other) = config.name().filter(|it| it != project) {
+        return Err(Failure::Failed(format!(
+            "Compose names the project in {} {other} instead of {project}. Add `COMPOSE_PROJECT_NAME={project}` to the \
+             project's .env file",
+            copy.directory().display()
+        )));
+    }
+    Ok(Services::new(request, config, containers, images))
+}
+
+/// A digest of what `netdbctl compose` reads and writes.
+fn prepared(request: &Preparation, copy: &Checkout, projects: &Projects) -> String {
+    let own = projects.own_placement(&request.project).cloned().unwrap_or_default();
+    let file = fs::read(&own.file).ok().map(digest);
+    let row = Placement { inputs: BTreeMap::new(), revision: None, is_ordered: true, ..own };
+    digest(json!([request.shape, copy.options(), row, file]).to_string())
+}
+
+/// Saves the records, and tells the cluster which revision runs here.
+pub(super) async fn finish(
+    (project, is_complete): (&str, bool),
+    copy: &mut Checkout,
+    (client, host_id): (&Client, &str),
+) -> Result<(), Failure> {
+    let projects = client.projects().await?;
+    let Some(before) = projects.own_placement(project) else { return Ok(()) };
+    copy.state.started.retain(|name, _| before.services.contains(name));
+    copy.save()?;
+    let mut row = Placement { is_ordered: true, ..before.clone() };
+    // The override file is right for the files that were sent, even if it didn't have to be written again.
+    let sent = copy.state.files.iter().filter(|it| it.1.is_read_by_compose);
+    let sent: BTreeSet<_> =
+        sent.filter_map(|it| copy.directory().join(it.0).canonicalize().ok()).collect();
+    for (path, modified_us) in &mut row.inputs {
+        if fs::canonicalize(path).is_ok_and(|it| sent.contains(&it)) {
+            *modified_us = Placement::modified_us(path.as_ref()).unwrap_or(*modified_us);
+        }
+    }
+    if is_complete {
+        row.revision.clone_from(&copy.state.revision);
+    }
+    if row != *before {
+        client.store(host_id, &row).await?;
+    }
+    Ok(())
+}
