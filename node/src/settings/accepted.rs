@@ -19,6 +19,8 @@ impl Accepted {
 }
 
 impl SettingValue for Accepted {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let read = |word: &str| {
             let option = word.split('=').next().unwrap_or(word).rsplit('.').next();

@@ -24,6 +24,8 @@ impl Further {
 }
 
 impl SettingValue for Further {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split([',', ' ']).filter(|word| !word.is_empty());
         let addresses: Option<Vec<IpAddr>> = words.map(|word| word.parse().ok()).collect();

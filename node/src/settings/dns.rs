@@ -62,6 +62,8 @@ impl SettingValue for Domain {
 
 /// A possibly empty list of addresses, separated by commas or spaces.
 impl SettingValue for Resolvers {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split([',', ' ']).filter(|word| !word.is_empty());
         let addresses: Option<Vec<_>> = words.map(|word| address(word, PORT)).collect();

@@ -91,7 +91,7 @@ fn assignments(
         if let Some(text) = to_flag_syntax(setting, &value) {
             given.push(Assignment { setting, name: key, text, origin });
         } else {
-            let or_list = if setting.is_list() { ", or an array of these values" } else { "" };
+            let or_list = if setting.is_list { ", or an array of these values" } else { "" };
             let what = format!("expected a string or an integer{or_list}");
             problems.push(Problem { setting: key, text: value.to_string(), origin, what });
         }
@@ -118,11 +118,15 @@ fn to_flag_syntax(setting: &Setting, value: &Value) -> Option<String> {
     };
     match value {
         Value::Boolean(on) if setting.is_switch() => Some(on.to_string()),
-        Value::Array(items) if setting.is_list() => {
+        // An empty text would select the default instead.
+        Value::Array(items) if items.is_empty() && setting.value.ends_with("|none") => {
+            Some("none".to_owned())
+        }
+        Value::Array(items) if setting.is_list => {
             Some(items.iter().map(text).collect::<Option<Vec<_>>>()?.join(","))
         }
         // A TOML table holds labels, and becomes a list of `NAME=VALUE` pairs.
-        Value::Table(items) if setting.is_list() => {
+        Value::Table(items) if setting.is_list => {
             let item = |(name, value): (&String, &Value)| Some(format!("{name}={}", text(value)?));
             Some(items.iter().map(item).collect::<Option<Vec<_>>>()?.join(","))
         }

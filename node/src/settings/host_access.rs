@@ -28,6 +28,8 @@ impl NetworkSelection {
 }
 
 impl SettingValue for NetworkSelection {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
         let selection = Self(words.map(str::to_owned).collect());

@@ -12,6 +12,8 @@ pub struct Labels(pub(crate) BTreeMap<String, String>);
 
 /// A list of `NAME` and `NAME=VALUE`, which may be empty.
 impl SettingValue for Labels {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
         let all: BTreeMap<String, String> = words

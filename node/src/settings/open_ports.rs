@@ -22,6 +22,8 @@ impl OpenPorts {
 }
 
 impl SettingValue for Option<OpenPorts> {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(None);

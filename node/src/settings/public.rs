@@ -20,6 +20,8 @@ pub struct ServiceSelection(pub(crate) BTreeSet<String>);
 pub struct AddressBlocks(pub(crate) Vec<IpNet>);
 
 impl SettingValue for ServiceSelection {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         match words(text).find(|it| *it != ALL_SERVICES && Name::new(it).is_err()) {
             Some(word) => Err(format!(
@@ -35,6 +37,8 @@ impl SettingValue for ServiceSelection {
 }
 
 impl SettingValue for AddressBlocks {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         let read = |word: &str| {
             let block = word.parse::<IpAddr>().map(IpNet::from).ok().or_else(|| word.parse().ok());

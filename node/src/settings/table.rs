@@ -14,6 +14,8 @@ pub struct Setting {
     pub group: &'static str,
     /// Whether a reload can change the setting.
     pub live: bool,
+    /// Whether the value is a comma-separated list, which the file may write as an array.
+    pub(super) is_list: bool,
     /// The help text.
     pub help: &'static str,
     /// Parses and stores a value. The error describes the expected format.
@@ -59,11 +61,6 @@ impl Setting {
         }
     }
 
-    /// Whether the value is a comma-separated list, which the file may write as an array.
-    pub(super) fn is_list(&self) -> bool {
-        matches!(self.value, "ADDRESSES" | "LABELS" | "LEVEL" | "NETWORKS" | "SERVICES")
-    }
-
     /// Whether the value can be `off`, which the file may write as a boolean.
     pub(super) fn is_switch(&self) -> bool {
         self.value.split('|').any(|word| word == "off")
@@ -102,6 +99,11 @@ pub(super) fn set_max_members(node: &mut netdb::Settings, limit: usize) {
     node.gossip.max_members = limit.saturating_mul(2).clamp(1024, 65_536);
 }
 
+/// Whether the type of the field that the function selects is a list.
+const fn is_list<T: SettingValue>(_: fn(&Settings) -> &T) -> bool {
+    T::IS_LIST
+}
+
 macro_rules! setting {
     ($group:ident $live:literal $name:literal $value:literal $($field:ident).+, $help:literal) => {
         Setting {
@@ -109,6 +111,7 @@ macro_rules! setting {
             value: $value,
             group: $group,
             live: $live,
+            is_list: is_list(|settings| &settings.$($field).+),
             help: $help,
             set: |settings, text| {
                 settings.$($field).+ = SettingValue::read(text)?;
@@ -124,6 +127,7 @@ const MAX_MEMBERS: Setting = Setting {
     value: "N",
     group: MEMBERS,
     live: false,
+    is_list: false,
     help: "Maximum number of hosts in the cluster",
     set: |settings, text| {
         set_max_members(&mut settings.node, usize::read(text)?);

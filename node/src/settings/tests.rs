@@ -192,10 +192,25 @@ fn toml_arrays_tables_and_booleans_are_accepted() {
     let resolvers = shown("dns_resolvers = [\"192.0.2.1\", \"192.0.2.2:5353\"]", "dns_resolvers");
     assert_eq!(resolvers.as_deref(), Some("192.0.2.1:53,192.0.2.2:5353"));
     assert_eq!(shown("dns_resolvers = []", "dns_resolvers"), None);
+    for (name, array, text) in [
+        ("accept_differences", "[\"br-mail\", \"enable_icc\"]", "br-mail,enable_icc"),
+        ("wireguard_open_ports", "[22, \"53/udp\"]", "22/tcp,53/udp"),
+        ("wireguard_open_ports", "[]", "none"),
+    ] {
+        assert_eq!(shown(&format!("{name} = {array}"), name).as_deref(), Some(text));
+    }
     assert_eq!(shown("dns_gateways = true", "dns_gateways").as_deref(), Some("on"));
     assert_eq!(shown("dns_listen = false", "dns_listen").as_deref(), Some("off"));
     for wrong in ["name = true", "mtu = [1000]", "socket_group = false", "labels = [[1]]"] {
         assert!(refused(wrong, &[], &[]).contains("expected a string"), "{wrong}");
+    }
+}
+
+#[test]
+fn every_setting_that_takes_a_list_accepts_an_array() {
+    for setting in SETTINGS {
+        let is_plural = |it: &str| it.ends_with('S') && !["ADDRESS", "BYTES"].contains(&it);
+        assert!(setting.is_list || !setting.value.split('|').any(is_plural), "{}", setting.name);
     }
 }
 

@@ -13,6 +13,9 @@ use tracing_subscriber::EnvFilter;
 
 /// A value that can be written in a flag, a variable or a file.
 pub(super) trait SettingValue: Sized {
+    /// Whether the value is a comma-separated list, which the file may write as an array.
+    const IS_LIST: bool = false;
+
     /// Parses a value. The error describes the expected format.
     fn read(text: &str) -> Result<Self, String>;
     /// Formats the value so that `read` accepts it, or returns `None` if it is unset.
@@ -73,6 +76,8 @@ impl LogLevel {
 }
 
 impl SettingValue for LogLevel {
+    const IS_LIST: bool = true;
+
     fn read(text: &str) -> Result<Self, String> {
         // Check a single word against the known levels. `EnvFilter` would accept any word as a target name, which would
         // hide a mistyped level.
