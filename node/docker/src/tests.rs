@@ -169,6 +169,30 @@ async fn join_sets_the_names_and_the_rules_in_one_request() {
 }
 
 #[tokio::test]
+async fn the_steps_of_a_join_share_one_list_of_dockers_networks() {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use crate::{
+        containers::{access::Joining, gateway},
+        engine::ApiState,
+    };
+    static LISTINGS: AtomicUsize = AtomicUsize::new(0);
+    let (_folder, config) = host();
+    serve(&config.node, node_response);
+    serve(&config.engine, |path| {
+        LISTINGS.fetch_add(usize::from(path == "/networks"), Ordering::Relaxed);
+        engine_response(path, &json!({}))
+    });
+    let env = Env::new(config);
+    let container = env.engine.container_summary("c1").await.unwrap();
+    let joining = Joining::new(container, ApiState::Serving);
+    let endpoint = Endpoint { addresses: vec!["fd00::2/64".into()], ..Endpoint::default() };
+    assert_eq!(joining.networks(&env).await.unwrap().len(), 1);
+    gateway::prepare(&env, ("docker:e1", &endpoint), ("/sandbox", &[]), &joining).await.unwrap();
+    assert_eq!(LISTINGS.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test]
 async fn a_silent_engine_counts_as_starting_only_after_it_has_activated_the_plugin() {
     use crate::engine::{ApiState, Engine};
     let (_folder, config) = host();
@@ -218,7 +242,7 @@ async fn a_container_that_starts_before_dockers_api_is_blocked_unless_it_is_know
         };
         let join = json!({ "NetworkID": "d1", "EndpointID": "e1", "SandboxKey": "/sandbox" });
         let (join, endpoint) = (serde_json::from_value(join).unwrap(), Endpoint::default());
-        let (policies, joining) = (Policies::default(), Joining { container: None, api });
+        let (policies, joining) = (Policies::default(), Joining::new(None, api));
         let policy = tokio::select! {
             never = daemon => never,
             policy = policies.admit(&env, &join, &endpoint, &joining) => policy.unwrap(),

@@ -6,13 +6,14 @@
 //! A starting engine restarts containers before it serves its API. If rules may apply to such a container, its
 //! endpoint is pending until the container's first sync.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use netnode_api::{
     endpoints::{ChangeEndpoint, Endpoint},
     policies::EndpointPolicy,
 };
-use tokio::time::timeout;
+use netnode_lifecycle::docker::EngineNetwork;
+use tokio::{sync::OnceCell, time::timeout};
 
 use crate::{
     containers::{deploy_labels::DeployLabels, exposure},
@@ -36,13 +37,19 @@ const RULE_TABLES: [&str; 2] = ["policy-rules", "kept-policy-rules"];
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of asking Docker's API about a joining endpoint.
+/// The result of asking Docker's API about a joining endpoint. The steps of one `Join` share it.
 pub(crate) struct Joining {
     pub(crate) container: Option<ContainerSummary>,
     pub(crate) api: ApiState,
+    networks: OnceCell<Vec<EngineNetwork>>,
+    folders: OnceCell<Vec<PathBuf>>,
 }
 
 impl Joining {
+    pub(crate) fn new(container: Option<ContainerSummary>, api: ApiState) -> Self {
+        Self { container, api, networks: OnceCell::new(), folders: OnceCell::new() }
+    }
+
     pub(crate) async fn look_up(env: &Env, join: &Join) -> Self {
         let api = env.engine.api_state().await;
         let container = if api == ApiState::Serving {
@@ -50,7 +57,18 @@ impl Joining {
         } else {
             None
         };
-        Self { container, api }
+        Self::new(container, api)
+    }
+
+    /// Lists Docker's networks, on the first call.
+    pub(crate) async fn networks(&self, env: &Env) -> Result<&[EngineNetwork]> {
+        Ok(self.networks.get_or_try_init(|| env.engine.networks()).await?)
+    }
+
+    /// Finds the container's folder, or those of all containers if it is unknown, on the first call.
+    pub(super) async fn folders(&self, env: &Env) -> &[PathBuf] {
+        let id = self.container.as_ref().map(|it| it.id.as_str());
+        self.folders.get_or_init(|| env.engine.container_folders(id)).await
     }
 }
 
@@ -68,13 +86,14 @@ impl Policies {
         env: &Env,
         join: &Join,
         endpoint: &Endpoint,
-        Joining { container, api }: &Joining,
+        joining: &Joining,
     ) -> Result<Option<EndpointPolicy>> {
+        let Joining { container, api, .. } = joining;
         let key = endpoint_key(&join.endpoint_id);
         let policy = if let Some(container) = container {
             let ContainerSummary { id, labels, .. } = container;
             let mut policy = self.label_policy(env, id, labels).await.policy;
-            exposure::check_new_service(env, container, &policy, &join.ports()).await?;
+            exposure::check_new_service(env, joining, &policy, &join.ports()).await?;
             self.remember_rules(env, id, labels, &policy).await?;
             if has_stored_rules(env).await? {
                 add_name(env, &mut policy, (container.name(), labels), endpoint).await?;

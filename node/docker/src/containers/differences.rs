@@ -9,7 +9,8 @@ use netnode_api::{
 use netnode_lifecycle::docker::EngineNetwork;
 
 use crate::{
-    engine::{Container, ContainerSummary, GATEWAY_NETWORK},
+    containers::access::Joining,
+    engine::{Container, GATEWAY_NETWORK},
     env::Env,
     error::Result,
     labels::names::EGRESS_LABEL,
@@ -25,11 +26,12 @@ pub(super) async fn admit(
     env: &Env,
     join: &Join,
     endpoint: &Endpoint,
-    container: &ContainerSummary,
+    joining: &Joining,
 ) -> Result<()> {
+    let Some(container) = &joining.container else { return Ok(()) };
     let is_new = env.state.is_new_service(container);
     let Some(known) = env.state.network(&join.network_id).filter(|_| is_new) else { return Ok(()) };
-    let (all, ports) = (env.engine.networks().await?, &join.options.ports);
+    let (all, ports) = (joining.networks(env).await?, &join.options.ports);
     if let Some(network) = all.iter().find(|it| it.id == join.network_id)
         && let Some(check) = describe_for_check(network, &known)
     {

@@ -8,7 +8,8 @@ use netnode_api::{endpoints::DockerPorts, policies::EndpointPolicy, values::publ
 use netnode_lifecycle::docker::EngineNetwork;
 
 use crate::{
-    engine::{ContainerSummary, ListedPort},
+    containers::access::Joining,
+    engine::ListedPort,
     env::Env,
     error::Result,
     inventory::bound_ports,
@@ -30,17 +31,20 @@ pub(crate) fn docker_ports(all: &[ListedPort]) -> DockerPorts {
 /// Fails if the container belongs to a new service, and its labels have a gap. `requested` are the ports from `ports:`.
 pub(crate) async fn check_new_service(
     env: &Env,
-    container: &ContainerSummary,
+    joining: &Joining,
     policy: &EndpointPolicy,
     requested: &[ListedPort],
 ) -> Result<()> {
+    let Some(container) = &joining.container else { return Ok(()) };
     let (name, labels) = (container.name(), &container.labels);
     if !policy.has_rules() || !env.state.is_new_service(container) {
         return Ok(());
     }
     let joined = &container.network_settings.networks;
-    let mut others = if joined.len() < 2 { Vec::new() } else { env.engine.networks().await? };
-    others.retain(|it| it.driver != env.driver && container.network_settings.has_network(it));
+    let all = if joined.len() < 2 { &[] } else { joining.networks(env).await? };
+    let mut others = all
+        .iter()
+        .filter(|it| it.driver != env.driver && container.network_settings.has_network(it));
     let (in_mesh, _) = ports::parse(labels.get(PUBLISH_LABEL).map_or("", String::as_str));
     let in_mesh = in_mesh.into_iter().filter_map(|it| {
         let last = |first: u16| first.saturating_add(it.count.unwrap_or(1).saturating_sub(1));
@@ -58,7 +62,7 @@ pub(crate) async fn check_new_service(
     });
     let gap = oversized
         .or_else(|| (env.check_intent)(policy, &published))
-        .or_else(|| others.iter().find_map(|it| network_gap(policy, it, requested)));
+        .or_else(|| others.find_map(|it| network_gap(policy, it, requested)));
     gap.map_or(Ok(()), |why| Err(format!("container {name} can't start, because {why}").into()))
 }
 

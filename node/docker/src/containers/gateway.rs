@@ -5,7 +5,8 @@ use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
 use netnode_runtime::lock;
 
 use crate::{
-    engine::{Container, ContainerSummary, GATEWAY_NETWORK, ListedPort},
+    containers::access::Joining,
+    engine::{ApiState, Container, ContainerSummary, GATEWAY_NETWORK, ListedPort},
     env::Env,
     error::{Result, ignore_not_found},
     history::History,
@@ -13,20 +14,21 @@ use crate::{
 };
 
 /// Tells netnode whether an endpoint's sandbox needs an interface for published ports and an IPv6 default route. `ports`
-/// are the ports that Docker is about to publish. `container` is `None` if Docker's API is unavailable.
+/// are the ports that Docker is about to publish.
 pub(crate) async fn prepare(
     env: &Env,
     (key, endpoint): (&str, &Endpoint),
     (netns, ports): (&str, &[ListedPort]),
-    container: Option<&ContainerSummary>,
+    joining: &Joining,
 ) -> Result<()> {
+    let container = joining.container.as_ref();
     let has_v6 = endpoint.addresses().any(|address| address.addr().is_ipv6());
     if has_v6 && container.is_none() {
         lock(&env.unconfirmed_routes).insert(key.to_owned());
     }
     let guards_all = container.map(|it| guards_all_ports(env, it.name(), &it.labels));
     let guarded = env.inventory.read().guarded_bindings(ports, guards_all);
-    let folders = env.engine.container_folders(container.map(|it| it.id.as_str())).await;
+    let folders = joining.folders(env).await;
     let prepare = PrepareContainer {
         folders: folders.iter().filter_map(|it| Some(it.to_str()?.to_owned())).collect(),
         guarded_ports: guarded.iter().map(ToString::to_string).collect(),
@@ -34,7 +36,7 @@ pub(crate) async fn prepare(
         // If the lookup fails, assume that the container publishes no ports, so that it can still start. If it does
         // publish ports, netnode adds the interface for them after the start.
         publishes: may_publish(env, endpoint, container).await.unwrap_or(false),
-        ipv6_gateway: has_v6 && !has_v6_gateway(env, container).await.unwrap_or(false),
+        ipv6_gateway: has_v6 && !has_v6_gateway(env, joining).await.unwrap_or(false),
     };
     let change = ChangeEndpoint { prepare: Some(prepare), ..ChangeEndpoint::default() };
     ignore_not_found(env.node.change_endpoint(key, &change).await)
@@ -51,7 +53,8 @@ pub(crate) async fn confirm_route(env: &Env, key: &str, container: &Container) -
     if !lock(&env.unconfirmed_routes).contains(key) {
         return Ok(());
     }
-    if has_v6_gateway(env, env.engine.container_summary(&container.id).await?.as_ref()).await? {
+    let listed = env.engine.container_summary(&container.id).await?;
+    if has_v6_gateway(env, &Joining::new(listed, ApiState::Serving)).await? {
         let netns = container.network_settings.sandbox_key.clone();
         let prepare = Some(PrepareContainer { netns, ..PrepareContainer::default() });
         let change = ChangeEndpoint { prepare, ..ChangeEndpoint::default() };
@@ -83,9 +86,9 @@ async fn may_publish(
 }
 
 /// Whether one of Docker's own networks gives the container an IPv6 default route.
-async fn has_v6_gateway(env: &Env, container: Option<&ContainerSummary>) -> Result<bool> {
-    let Some(container) = container else { return Ok(false) };
-    let mut own = env.engine.networks().await?;
+async fn has_v6_gateway(env: &Env, joining: &Joining) -> Result<bool> {
+    let Some(container) = &joining.container else { return Ok(false) };
+    let mut own: Vec<_> = joining.networks(env).await?.iter().collect();
     own.retain(|network| network.driver != env.driver && !network.spec.internal);
     let joined = &container.network_settings.networks;
     // Docker uses its gateway bridge only if the container has no other gateway.

@@ -10,8 +10,8 @@ use netnode_api::{
 
 use crate::{
     Plugin,
-    containers::{differences, gateway, published, queue::PendingEvents},
-    engine::{Container, ContainerNetwork, ContainerSummary, DnsSettings},
+    containers::{access::Joining, differences, gateway, published, queue::PendingEvents},
+    engine::{ApiState, Container, ContainerNetwork, ContainerSummary, DnsSettings},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
     health::{Health, StopPeriod, health},
@@ -163,7 +163,8 @@ impl Plugin {
             let sandbox = container.network_settings.sandbox_key.clone();
             self.hand_overs.start(&self.env, key.clone(), sandbox.clone());
             let listed = self.env.engine.container_summary(&container.id).await?;
-            gateway::prepare(&self.env, (key, endpoint), (&sandbox, &[]), listed.as_ref()).await?;
+            let joining = Joining::new(listed, ApiState::Serving);
+            gateway::prepare(&self.env, (key, endpoint), (&sandbox, &[]), &joining).await?;
         }
         set_health(&self.env, key, endpoint, health).await?;
         let (labels, host) = (&container.config.labels, &self.env.local_node().await?.name);
