@@ -35,14 +35,17 @@ fn a_network_is_not_removed_if_a_host_has_an_endpoint_whose_row_has_not_arrived(
     here.attach("web", "other", &lab.namespace("other"));
     there.attach("web", "one", &sandbox);
     there.ask(there.client.remove_endpoint("one")).unwrap();
-    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 down");
+    // Drop only the gossip. After an outage of the link, WireGuard would need a new handshake.
+    let host = &lab.hosts[1].namespace;
+    let chain = "chain out { type filter hook output priority 0 ; udp dport 7117 drop ; }";
+    by_hand(host, &format!("nft table inet cut {{ {chain} ; }}"));
     let lost = there.counter("netnode_frames_lost_total");
     there.attach("web", "one", &sandbox);
     until("the host has given up sending the row", || {
         there.counter("netnode_frames_lost_total") > lost
     });
     here.ask(here.client.remove_endpoint("other")).unwrap();
-    by_hand(&lab.hosts[1].namespace, "ip link set dev eth0 up");
+    by_hand(host, "nft delete table inet cut");
     let error = here.ask(here.client.remove_network("web")).unwrap_err().to_string();
     assert!(error.contains("it still has endpoints on n1"), "{error}");
 }
