@@ -9,11 +9,15 @@
 //! begin. Routers that reject packets send the same error, so the hosts also alternate at dialling first.
 
 use alloc::vec::Vec;
-use core::net::SocketAddr;
+use core::{net::SocketAddr, time::Duration};
 
 use netdb_gossip_core::time::Time;
 
 use super::{device::Reset, message::Relayed, pair::Pair};
+
+/// How long after the loss of a path that is still in use the attempts follow each other without backoff. WireGuard
+/// itself repeats a handshake for as long.
+const OUTAGE_DURATION: Duration = Duration::from_secs(90);
 
 /// The state of the attempts to establish a direct path to one host.
 #[derive(Debug, Default)]
@@ -26,6 +30,8 @@ pub(super) struct Dial {
     /// whether the remote host has already sent its own handshakes in this round.
     turn: Option<bool>,
     attempt: Option<Attempt>,
+    /// When the first attempt began to restore a lost path. Unset if a relay carries the traffic.
+    lost_since: Option<Time>,
     /// Whether, at the last check, the two hosts had a common relay through which to agree on who sends handshakes
     /// next.
     could_coordinate: bool,
@@ -124,7 +130,8 @@ impl Dial {
         }
     }
 
-    /// Starts a dial attempt, or asks the other host to dial first. `last` is the endpoint that last worked.
+    /// Starts a dial attempt, or asks the other host to dial first. `last` is the endpoint that last worked, if the
+    /// path is still in use.
     pub(super) fn start(
         &mut self,
         now: Time,
@@ -132,6 +139,7 @@ impl Dial {
         last: Option<SocketAddr>,
     ) -> DialStep {
         let turn = self.turn.take();
+        self.lost_since = last.and(self.lost_since.or(Some(now)));
         if turn.is_none() && pair.can_coordinate() && !pair.dials_first(self.round) {
             return self.yield_turn(now, pair);
         }
@@ -191,7 +199,8 @@ impl Dial {
 
     fn finish_attempt(&mut self, now: Time, pair: &Pair<'_>) {
         self.attempt = None;
-        self.next_attempt_at = now + pair.backoff(self.round);
+        let is_outage = self.lost_since.is_some_and(|since| now.since(since) < OUTAGE_DURATION);
+        self.next_attempt_at = now + pair.backoff(self.round, is_outage);
         // When the round counter overflows, keep alternating between odd and even values, because the parity decides
         // which host dials first.
         self.round = self.round.checked_add(1).unwrap_or(u8::MAX - 1);

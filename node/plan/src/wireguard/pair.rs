@@ -150,12 +150,14 @@ impl Pair<'_> {
             && at.port() != 0
     }
 
-    /// The time until the next attempt.
-    pub(super) fn backoff(&self, round: u8) -> Duration {
+    /// The time until the next attempt. `is_outage` is whether the path was lost recently, and no relay has taken over.
+    pub(super) fn backoff(&self, round: u8, is_outage: bool) -> Duration {
         let has_open_end = self.is_dialable() || self.own.is_public;
         let has_nat = (self.own.is_behind_nat() || self.other.is_behind_nat())
             && !self.own.shares_router(self.other);
         let (first, most) = match (self.can_coordinate(), self.isolated_for.is_some()) {
+            // Dialling has ended the session, so no traffic flows after the outage until the next attempt.
+            _ if is_outage && !has_nat => (1, 1),
             (true, _) if has_open_end => (2, 300),
             // Two stateful firewalls let the hosts through if each dials before the other's entry expires, in 30 s.
             _ if !has_nat && !has_open_end => (2, 16),
@@ -207,7 +209,7 @@ mod tests {
             let (nodes, options) = ((own.node(), other.node()), &Options::default());
             let (named, has_relay, isolated_for) = (&[], true, None);
             let pair = Pair { nodes, own, other, named, is_live, has_relay, isolated_for, options };
-            pair.backoff(u8::MAX).as_secs()
+            pair.backoff(u8::MAX, false).as_secs()
         };
         for is_live in [false, true] {
             assert!(longest(["", ""], is_live) < 30);

@@ -173,6 +173,33 @@ fn traffic_to_an_unresponsive_peer_moves_to_a_relay_only_after_that_peer_agrees(
 }
 
 #[test]
+fn a_lost_lan_path_is_dialled_without_backoff_during_a_short_outage() {
+    let other = host(2);
+    let (mut rig, at) = (Rig::new(&[]), SocketAddr::from((other.local[0], other.port)));
+    // No host is public, so the hosts are not known to be behind NAT.
+    rig.relay = other.clone();
+    rig.peers = Peers::new(host(0), Device::default(), Options::default());
+    rig.device = Device::default();
+    rig.members(&[]);
+    rig.receive(&other, Message::Direct(Direct::Pong(None)));
+    rig.device.0.get_mut(&other.key()).unwrap().received += 100;
+    rig.ticks(1);
+    rig.device.0.get_mut(&other.key()).unwrap().sent += 100;
+    let longest_pause = |rig: &mut Rig, ticks| {
+        let dials: Vec<_> = (0..ticks)
+            .map(|_| {
+                rig.ticks(1);
+                core::mem::take(&mut rig.dialled).contains(&at)
+            })
+            .collect();
+        TICK * u32::try_from(dials.split(|it| *it).map(<[_]>::len).max().unwrap()).unwrap()
+    };
+    let pause = longest_pause(&mut rig, 160);
+    assert!(pause <= Duration::from_secs(4), "{pause:?}");
+    assert!(longest_pause(&mut rig, 160) >= Duration::from_secs(16));
+}
+
+#[test]
 fn loopback_cloud_metadata_and_in_tunnel_addresses_are_never_dialled() {
     let mut other = host(2);
     other.is_public = true;
