@@ -128,7 +128,8 @@ fn partitioned_host_can_still_attach_endpoints() {
     by_hand(host, "ip link set dev eth0 up");
     until("it is reached from the others", || answers(&boxes[0], addresses(&endpoint)[0], 56));
     for other in &plugged {
-        assert!(answers(&late, addresses(other)[0], 56));
+        // Each pair of hosts restores its path separately.
+        until("it reaches all others", || answers(&late, addresses(other)[0], 56));
     }
 }
 

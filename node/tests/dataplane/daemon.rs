@@ -2,6 +2,7 @@
 
 use std::{
     cell::Cell,
+    collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     ops::{Deref, DerefMut},
     os::fd::OwnedFd,
@@ -255,7 +256,6 @@ fn first_members(daemons: Vec<Daemon>) -> Vec<Daemon> {
 
 /// Forms a cluster from the daemons, which join the first one at this address.
 fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
-    let hosts = daemons.len();
     let (token, first) = (daemons[0].once(INIT.get()), first.to_string());
     for (nth, daemon) in daemons.iter_mut().enumerate() {
         if nth > 0 {
@@ -263,8 +263,15 @@ fn form_cluster(mut daemons: Vec<Daemon>, first: SocketAddr) -> Vec<Daemon> {
         }
         daemon.start();
     }
+    // `netnode join` makes a host known with an earlier generation, and requests to that generation fail.
+    let members = |daemon: &Daemon| daemon.ask(daemon.client.members()).unwrap().into_iter();
+    let generation = |it: Member| (it.id, it.generation);
     for daemon in &daemons {
-        until("all know all", || daemon.ask(daemon.client.members()).unwrap().len() == hosts);
+        until("all know the running daemons of all", || {
+            let running = daemons.iter().flat_map(members).filter(|it| it.is_self);
+            members(daemon).map(generation).collect::<BTreeSet<_>>()
+                == running.map(generation).collect()
+        });
         until("all tunnels are up", || {
             let members = daemon.ask(daemon.client.members()).unwrap();
             let is_encrypted = daemon.ask(daemon.client.wireguard()).unwrap().on;

@@ -7,7 +7,7 @@ use netdb_tests::effort::few_or_many;
 use netnode_api::doctor::{Cause, WIREGUARD_ON};
 
 use crate::{
-    daemon::{Daemon, members_advertising, use_clear_text},
+    daemon::{Daemon, members_advertising, until, use_clear_text},
     doctor::first,
     lab::{Lab, by_hand},
 };
@@ -45,7 +45,13 @@ pub(crate) fn behind_nat(lab: &mut Lab) -> Vec<Daemon> {
     );
     lab.hosts[1].namespace = home;
     use_clear_text();
-    members_advertising(lab, &["11.0.1.1:7117", "192.168.1.2:7117"])
+    let daemons = members_advertising(lab, &["11.0.1.1:7117", "192.168.1.2:7117"]);
+    // Gossip tries the router's address only after its packets to the advertised address have gone unanswered.
+    until("the public host replies through the router", || {
+        let members = daemons[0].ask(daemons[0].client.members()).unwrap();
+        members.iter().any(|it| it.route.as_ref().is_some_and(|at| at.starts_with("11.0.1.2:")))
+    });
+    daemons
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use netdb_tests::{
+    agreement::wait_agreed,
     endpoints::plug,
     engines::{Engines, Machine},
     node::{FAST_DETECTION, Node},
@@ -222,6 +223,8 @@ async fn a_network_stays_for_a_host_whose_failure_has_not_been_noticed() {
     nodes[0].client().network("web").await.unwrap();
     b.container("app", &["--network=web"], &[]).await.unwrap();
     b.shell("ip link set eth0 up").await.unwrap();
+    // WireGuard needs a new handshake before the first host can get the network's rows and addresses.
+    wait_agreed(&Vec::from_iter(nodes), "_cluster").await.unwrap();
     a.docker(&[&CREATE[..], &["null", "web"]].concat()).await.unwrap();
     a.container("db", &["--network=web"], &[]).await.unwrap();
     wait_ping(b, "app", "db").await;
