@@ -85,6 +85,8 @@ fn doctor_does_not_mistake_a_reinstalled_host_for_a_firewall_that_blocks_udp() {
     else {
         return;
     };
+    // With WireGuard, a reinstalled host ignores handshakes, and looks exactly like a blocked port.
+    use_clear_text();
     let mut daemons = members(&lab, 3);
     daemons[2].kill();
     let stranger = inside(&lab.hosts[2].namespace, || std::net::TcpListener::bind("0.0.0.0:7117"));

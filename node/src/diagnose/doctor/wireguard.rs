@@ -170,7 +170,7 @@ fn reason(
         PeerPath::None if presence == Presence::Runs => format!(
             "netnode's TCP port is open, but WireGuard gets no response on UDP port {port}. Run `netdbctl doctor` on \
              that host, and open the port in any firewall or cloud security group between the hosts. If it is open, \
-             the hosts don't know each other: run `netnode join` on the one that was offline"
+             the hosts don't know each other: run `netnode join` on the one that was offline or reinstalled"
         ),
         PeerPath::None if presence == Presence::Answers => format!(
             "there is no direct path, and no other host can act as a relay. Open UDP port {port} on the remote \
