@@ -45,7 +45,12 @@ pub(super) async fn check_network(
     State(control): State<Arc<Control>>,
     JsonBody(network): JsonBody<CheckNetwork>,
 ) -> Json<Vec<String>> {
-    Json(lost_restrictions(&control.components, &[network]).await)
+    let found = lost_restrictions(&control.components, &[network]).await;
+    // `doctor` reports this once a container uses the network.
+    if let Some(what) = found.unchecked {
+        tracing::warn!("{what}");
+    }
+    Json(found.lost)
 }
 
 pub(super) async fn set_plugin_warnings(

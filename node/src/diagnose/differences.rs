@@ -1,7 +1,10 @@
 //! Finds the restrictions of this host that would apply to a Docker bridge, and don't apply to a cluster network: the
 //! user's firewall and routing rules, and Docker's defaults. It only reports, and its callers refuse what is new.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use ipnet::IpNet;
 use netnode_api::compose::{BRIDGE_NAME_OPTION, CheckNetwork, DockerDefaults};
@@ -18,23 +21,35 @@ enum Name {
     Link(String),
 }
 
-/// Describes each restriction that one of `networks` would escape, with the remedies.
-pub(crate) async fn lost_restrictions(context: &Context, networks: &[CheckNetwork]) -> Vec<String> {
+/// The result of comparing networks with this host's restrictions.
+#[derive(Default)]
+pub(crate) struct Restrictions {
+    /// Describes each restriction that a network would escape, with the remedies.
+    pub(crate) lost: Vec<String>,
+    /// Explains that `lost` may be incomplete, because the host's rules couldn't be read.
+    pub(crate) unchecked: Option<String>,
+}
+
+/// Finds the restrictions that one of `networks` would escape.
+pub(crate) async fn lost_restrictions(
+    context: &Context,
+    networks: &[CheckNetwork],
+) -> Restrictions {
     let accepted = context.config_file.accepted();
     let names = networks.iter().flat_map(|network| {
         let names = pinned_names(context, network, &accepted);
         names.into_iter().map(|name| (network.name.clone(), name))
     });
     let names: Vec<_> = names.collect();
-    let mut all = Vec::new();
+    let mut all = Restrictions::default();
     if !names.is_empty() {
-        all = tasks::blocking(move || unmatched_rules(&names)).await;
+        all = tasks::blocking(move || unmatched_rules(&names, host_rules())).await;
     }
     if let Some(docker) = &context.docker
         && networks.iter().any(|it| it.options.is_some())
     {
         let restrictions = netnode_docker::restrictive_defaults(docker).await;
-        all.extend(lost_defaults(&restrictions, networks, &accepted));
+        all.lost.extend(lost_defaults(&restrictions, networks, &accepted));
     }
     all
 }
@@ -56,12 +71,16 @@ fn pinned_names(context: &Context, network: &CheckNetwork, accepted: &Accepted) 
     subnets.map(Name::Subnet).chain(link.map(Name::Link)).collect()
 }
 
-fn unmatched_rules(names: &[(String, Name)]) -> Vec<String> {
-    // Without access to the firewall, the host can't run containers, which other checks report.
-    let rules = host_rules().unwrap_or_else(|error| {
-        tracing::debug!(%error, "failed to read the host's rules");
-        Vec::new()
+fn unmatched_rules(names: &[(String, Name)], rules: io::Result<Vec<HostRule>>) -> Restrictions {
+    let unchecked = rules.as_ref().err().map(|error| {
+        let networks: BTreeSet<_> = names.iter().map(|(network, _)| network).collect();
+        format!(
+            "failed to read this host's firewall and routing rules: {error}; netnode can't tell whether a rule has \
+             stopped matching the containers of network {}. Check for rules that name its subnet or bridge",
+            super::list(networks)
+        )
     });
+    let rules = rules.unwrap_or_default();
     let describe = |(network, name): &(String, Name)| {
         let (kind, name, rule): (_, _, Option<&HostRule>) = match name {
             Name::Subnet(it) => {
@@ -80,7 +99,7 @@ fn unmatched_rules(names: &[(String, Name)]) -> Vec<String> {
             acceptance(&name)
         ))
     };
-    names.iter().filter_map(describe).collect()
+    Restrictions { lost: names.iter().filter_map(describe).collect(), unchecked }
 }
 
 fn lost_defaults(
@@ -106,4 +125,19 @@ fn lost_defaults(
 
 fn acceptance(name: &str) -> String {
     format!("add {name} to `accept_differences` in netnode.toml and reload netnode")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_rules_are_reported_with_the_networks_that_could_not_be_checked() {
+        let names = [("mail".to_owned(), Name::Link("br-mail".into()))];
+        let found = unmatched_rules(&names, Err(io::Error::other("no access")));
+        let what = found.unchecked.unwrap();
+        assert!(what.contains("no access") && what.contains("network mail"), "{what}");
+        assert!(found.lost.is_empty());
+        assert_eq!(unmatched_rules(&names, Ok(Vec::new())).unchecked, None);
+    }
 }

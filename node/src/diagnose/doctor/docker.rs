@@ -89,8 +89,9 @@ pub(super) async fn ignored_defaults(context: &Context) -> Vec<Finding> {
 /// Reports the rules and defaults of this host that Docker's containers escape on netnode's networks.
 pub(super) async fn escaped_restrictions(context: &Context) -> Vec<Finding> {
     let Some(docker) = &context.docker else { return Vec::new() };
-    let lost = lost_restrictions(context, &netnode_docker::used_networks(docker).await).await;
-    lost.into_iter().map(|what| fault(Cause::Network, what)).collect()
+    let found = lost_restrictions(context, &netnode_docker::used_networks(docker).await).await;
+    let unchecked = found.unchecked.map(|what| warning(Cause::Network, what));
+    found.lost.into_iter().map(|what| fault(Cause::Network, what)).chain(unchecked).collect()
 }
 
 /// Reports the containers that netnode has kept from restarting.
