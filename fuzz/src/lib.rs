@@ -11,3 +11,6 @@ pub mod insider;
 pub mod lone;
 pub mod script;
 pub mod seeds;
+
+// Only the target `control` calls the daemon. Without the feature `libfuzzer`, Cargo would report it as unused.
+use netnode as _;
