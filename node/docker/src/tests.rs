@@ -173,7 +173,7 @@ async fn the_steps_of_a_join_share_one_list_of_dockers_networks() {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use crate::{
-        containers::{access::Joining, gateway},
+        containers::{gateway, joining::Joining},
         engine::ApiState,
     };
     static LISTINGS: AtomicUsize = AtomicUsize::new(0);
@@ -207,7 +207,7 @@ async fn a_silent_engine_counts_as_starting_only_after_it_has_activated_the_plug
 async fn a_container_that_starts_before_dockers_api_is_blocked_unless_it_is_known_to_have_no_rule()
 {
     use crate::{
-        containers::access::{Joining, Policies},
+        containers::{access::Policies, joining::Joining},
         engine::ApiState,
     };
     for (api, table, is_blocked) in [

@@ -9,7 +9,7 @@ use netnode_api::{
 use netnode_lifecycle::docker::EngineNetwork;
 
 use crate::{
-    containers::access::Joining,
+    containers::joining::Joining,
     engine::{Container, GATEWAY_NETWORK},
     env::Env,
     error::Result,

@@ -8,7 +8,7 @@ use netnode_api::{endpoints::DockerPorts, policies::EndpointPolicy, values::publ
 use netnode_lifecycle::docker::EngineNetwork;
 
 use crate::{
-    containers::access::Joining,
+    containers::joining::Joining,
     engine::ListedPort,
     env::Env,
     error::Result,

@@ -5,7 +5,7 @@ use netnode_api::endpoints::{ChangeEndpoint, Endpoint, PrepareContainer};
 use netnode_runtime::lock;
 
 use crate::{
-    containers::access::Joining,
+    containers::joining::Joining,
     engine::{ApiState, Container, ContainerSummary, GATEWAY_NETWORK, ListedPort},
     env::Env,
     error::{Result, ignore_not_found},

@@ -10,7 +10,7 @@ use netnode_api::{
 
 use crate::{
     Plugin,
-    containers::{access::Joining, differences, gateway, published, queue::PendingEvents},
+    containers::{differences, gateway, joining::Joining, published, queue::PendingEvents},
     engine::{ApiState, Container, ContainerNetwork, ContainerSummary, DnsSettings},
     env::Env,
     error::{CallError, Result, if_found, ignore_not_found},
