@@ -1,7 +1,6 @@
 //! Policies in the host's namespace: egress, the clients of published ports, and Docker's gateway bridge.
 
 use std::{
-    fs,
     io::ErrorKind,
     net::UdpSocket,
     path::{Path, PathBuf},
@@ -268,7 +267,7 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
         AttachEndpoint { netns, policy, hand_over: true, ..AttachEndpoint::default() },
     );
     let report = |is_complete| {
-        let others = (10_000..10_600).map(|port| format!("{port}:81"));
+        let others = (10_000..10_600).map(|port| format!("{port}:81/udp"));
         let published = others.chain(["8080:80/udp".into(), "8080:80".into()]).collect();
         ChangeEndpoint {
             docker_ports: Some(DockerPorts { published, is_complete }),
@@ -316,16 +315,18 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
         until(rules, || answered() == expected);
     }
 
-    // The lab loads the final ruleset with `nft`, whose one transaction can't hold 600 ports in a user namespace.
-    let maps_all_users = fs::read_to_string("/proc/self/uid_map").unwrap().contains("4294967295");
-    if !maps_all_users {
-        let docker_ports =
-            Some(DockerPorts { published: vec!["8080:80".into()], is_complete: true });
-        change(&site, &endpoint, &ChangeEndpoint { docker_ports, ..ChangeEndpoint::default() });
-        until("the other ports are gone", || {
-            !by_hand(&host, "nft list table inet netnode").contains("proto-dst 10000 ")
-        });
+    // The same port in the other IP version may belong to another container.
+    relabel(&site, &endpoint, allow("web"));
+    for (bind, expected) in [("0.0.0.0", [false, true, false]), ("[::]", [true, false, true])] {
+        let mut change_ports = report(true);
+        for port in change_ports.docker_ports.iter_mut().flat_map(|it| &mut it.published) {
+            *port = format!("{bind}:{port}");
+        }
+        change(&site, &endpoint, &change_ports);
+        until(bind, || answered() == expected);
     }
+    // The lab loads this ruleset with `nft`, which can't send a rule for each port in a user namespace.
+    assert!(by_hand(&host, "nft list chain inet netnode docker-ports-0").lines().count() < 10);
 }
 
 #[test]

@@ -2,9 +2,16 @@
 //!
 //! A service that has run on this host must keep starting, so `doctor` reports its gaps instead.
 
-use std::net::IpAddr;
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+};
 
-use netnode_api::{endpoints::DockerPorts, policies::EndpointPolicy, values::published::Published};
+use netnode_api::{
+    endpoints::DockerPorts,
+    policies::EndpointPolicy,
+    values::published::{Bind, Published},
+};
 use netnode_lifecycle::docker::EngineNetwork;
 
 use crate::{
@@ -12,7 +19,7 @@ use crate::{
     engine::ListedPort,
     env::Env,
     error::Result,
-    inventory::bound_ports,
+    inventory::{BoundRange, bound_ports},
     labels::{
         names::{ALLOW_LABEL, EGRESS_LABEL, PUBLISH_LABEL},
         policy::{MAX_RULES_LEN, is_project_bridge},
@@ -20,12 +27,25 @@ use crate::{
     },
 };
 
-/// Converts a container's requested or bound ports.
+const WILDCARDS: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+
+/// Converts a container's requested or bound ports. A port on only `0.0.0.0` or only `::` keeps that address, because
+/// another container may have the same port in the other IP version.
 pub(crate) fn docker_ports(all: &[ListedPort]) -> DockerPorts {
-    DockerPorts {
-        published: bound_ports(all).into_iter().map(|it| it.0.to_string()).collect(),
-        is_complete: !all.iter().any(is_unchosen),
+    let wildcard = |it: &ListedPort| it.address.parse().ok().filter(IpAddr::is_unspecified);
+    let bound: BTreeSet<_> = all.iter().map(|it| (it.mapping(), wildcard(it))).collect();
+    let has_both =
+        |it: &ListedPort| WILDCARDS.iter().all(|at| bound.contains(&(it.mapping(), Some(*at))));
+    let mut published = Vec::new();
+    for only in [None].into_iter().chain(WILDCARDS.map(Some)) {
+        let selected = all.iter().filter(|it| wildcard(it).filter(|_| !has_both(it)) == only);
+        for BoundRange(mut range) in bound_ports(selected) {
+            range.front.bind = only.map_or(range.front.bind, Bind::Address);
+            published.push(range.to_string());
+        }
     }
+    DockerPorts { published, is_complete: !all.iter().any(is_unchosen) }
 }
 
 /// Fails if the container belongs to a new service, and its labels have a gap. `requested` are the ports from `ports:`.
@@ -129,6 +149,14 @@ mod tests {
         let ports = docker_ports(&(1..=2000).map(port).collect::<Vec<_>>());
         assert_eq!((ports.published.len(), ports.is_complete), (2000, true));
         assert!(!docker_ports(&[port(8080), port(0)]).is_complete);
+    }
+
+    #[test]
+    fn a_port_that_is_bound_in_only_one_ip_version_keeps_its_address() {
+        let all = [("0.0.0.0", 1), ("::", 1), ("0.0.0.0", 3), ("::", 5), ("", 7)];
+        let all = all.map(|(at, number)| ListedPort { address: at.into(), ..port(number) });
+        let expected = ["1:80/tcp", "7:80/tcp", "0.0.0.0:3:80/tcp", "[::]:5:80/tcp"];
+        assert_eq!(docker_ports(&all).published, expected);
     }
 
     #[test]

@@ -10,10 +10,17 @@
 //! | `access-proxy-replies`, `access-nat-replies` | output and forward, filter - 10 | select the replies, so that a connection stops in both directions |
 //! | `docker-ports` | – | jumps to the chain of each container |
 //! | `docker-ports-N` | – | decides one container's ports |
+//!
+//! Single ports are elements of sets, because `nft` can load only a limited number of rules in a user namespace.
 
-use alloc::{format, vec, vec::Vec};
+use alloc::{
+    collections::{BTreeMap, BTreeSet},
+    format, vec,
+    vec::Vec,
+};
 
 use netnode_values::published::Published;
+use sha2::{Digest, Sha256};
 
 use super::{
     GuardedContainer, HostAccess,
@@ -24,16 +31,19 @@ use crate::{
     access::{Ports, Source},
     host::{
         firewall::{
-            Bind, Ct, Expr, Hook, HostFirewall, Kind, Meta, Rule, Table, Verdict,
+            Bind, Ct, Expr, Field, Hook, HostFirewall, Kind, Meta, Rule, Set, Table, Verdict,
             access_rules::match_ports,
             expr::RTN_DELIVERED,
             mesh::match_direction,
-            render::{FIRST, chain, ct_has, equals, match_link, rule, set_name},
+            render::{
+                FIRST, chain, ct_has, equals, family, in_set, match_link, match_protocol, rule,
+                set_name,
+            },
             state, status,
         },
         links::LOOPBACK,
     },
-    records::Family,
+    records::{Family, Protocol},
 };
 
 const PORTS_CHAIN: &str = "docker-ports";
@@ -42,7 +52,8 @@ const BEFORE_NAT: i32 = -110;
 
 pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
     let mut jumps = Vec::new();
-    for rules in access.containers.values().filter_map(decide_ports) {
+    for container in access.containers.values() {
+        let Some(rules) = decide_ports(container, table) else { continue };
         let name = format!("{PORTS_CHAIN}-{}", jumps.len());
         jumps.push(rule(&[], Verdict::Jump(name.clone())));
         table.add_regular_chain(name, rules);
@@ -75,28 +86,46 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
     add("access-nat-replies", (Hook::Forward, PRIORITY), Meta::OutLink, &translated);
 }
 
-/// Builds the chain for a container's ports, unless they are all public.
-fn decide_ports(container: &GuardedContainer) -> Option<Vec<Rule>> {
+/// Builds the chain for a container's ports, unless they are all public. Adds the chain's sets to `table`.
+fn decide_ports(container: &GuardedContainer, table: &mut Table) -> Option<Vec<Rule>> {
+    let mut groups: BTreeMap<_, Vec<&Published>> = BTreeMap::new();
+    for it in container.docker_ports.published.iter().filter(|it| is_restricted(container, it)) {
+        groups.entry((&it.front.bind, it.front.protocol)).or_default().push(it);
+    }
     let mut rules = Vec::new();
-    for published in &container.docker_ports.published {
-        let select = |ports| Some(match_host_ports(published, host_ports(published, ports)?));
-        if container.is_pending {
-            rules.extend(select(None).map(|it| rule(&[it], Verdict::Drop)));
+    for ((bind, protocol), group) in groups {
+        let mut add = |targets: &[Option<Ports>], client: Vec<Expr>, verdict: Verdict| {
+            let ports =
+                group.iter().flat_map(|it| targets.iter().filter_map(|to| host_ports(it, *to)));
+            for ports in match_any_port(protocol, ports.collect(), table) {
+                rules.push(rule(&[ports, match_bind(bind), client.clone()], verdict.clone()));
+            }
+        };
+        let Some((id, allowed)) = container.ingress.as_ref().filter(|_| !container.is_pending)
+        else {
+            add(&[None], Vec::new(), Verdict::Drop);
             continue;
+        };
+        for it in &allowed.valid {
+            if let Some(client) = match_client(&it.peer) {
+                add(&[it.ports], client, Verdict::Return);
+            }
         }
-        let (id, allowed) = container.ingress.as_ref()?;
-        let denied: Vec<_> = container.covered.iter().filter_map(select).collect();
-        let mut public = allowed.valid.iter().filter(|it| it.peer == Source::Any);
-        if denied.is_empty() || public.any(|it| select(it.ports) == select(None)) {
-            continue;
-        }
-        rules.extend(allowed.valid.iter().filter_map(|it| {
-            Some(rule(&[select(it.ports)?, match_client(&it.peer)?], Verdict::Return))
-        }));
-        rules
-            .extend(denied.into_iter().map(|it| rule(&[it], Verdict::Goto(denied_published(*id)))));
+        let covered: Vec<_> = container.covered.iter().collect();
+        add(&covered, Vec::new(), Verdict::Goto(denied_published(*id)));
     }
     (!rules.is_empty()).then(|| allow_own(container).chain(rules).collect())
+}
+
+/// Whether some clients of a mapping are denied.
+fn is_restricted(container: &GuardedContainer, published: &Published) -> bool {
+    let select = |ports| host_ports(published, ports);
+    container.is_pending
+        || container.ingress.as_ref().is_some_and(|(_, allowed)| {
+            let mut public = allowed.valid.iter().filter(|it| it.peer == Source::Any);
+            container.covered.iter().any(|it| select(it).is_some())
+                && !public.any(|it| select(it.ports) == select(None))
+        })
 }
 
 /// The host ports of a mapping that lead to these ports of the container. `None` selects all of its ports.
@@ -111,14 +140,33 @@ fn host_ports(published: &Published, ports: Option<Ports>) -> Option<Ports> {
     })
 }
 
-fn match_host_ports(published: &Published, ports: Ports) -> Rule {
-    let mut matches = match_ports(Some(ports), Ct::DestinationPort);
-    if let Bind::Address(at) = published.front.bind
-        && !at.is_unspecified()
-    {
-        matches.extend(match_block(&at.into(), Ct::Destination));
+/// Returns one match for each range, and one for all single ports together, whose set is added to `table`.
+fn match_any_port(protocol: Protocol, mut ports: BTreeSet<Ports>, table: &mut Table) -> Vec<Rule> {
+    let mut matches = Vec::new();
+    let is_single = |it: &Ports| it.first == it.last;
+    if ports.iter().filter(|it| is_single(it)).count() > 1 {
+        let singles = ports.extract_if(.., is_single).map(|it| it.first.to_be_bytes().to_vec());
+        let singles: Vec<_> = singles.collect();
+        // The name depends on the ports, so that a set never changes under the rules that use it.
+        let hash = Sha256::digest(singles.concat()).into_iter().take(8);
+        let name =
+            format!("{PORTS_CHAIN}-{:016x}", hash.fold(0, |all, byte| all << 8 | u64::from(byte)));
+        matches.push(
+            [match_protocol(protocol), in_set(Expr::Ct(Ct::DestinationPort, FIRST), &name)]
+                .concat(),
+        );
+        table.sets.insert(name, Set::of(&[Field::Port], singles));
     }
+    matches.extend(ports.into_iter().map(|it| match_ports(Some(it), Ct::DestinationPort)));
     matches
+}
+
+fn match_bind(bind: &Bind) -> Vec<Expr> {
+    match bind {
+        Bind::Address(at) if at.is_unspecified() => family(Family::of(*at)),
+        Bind::Address(at) => match_block(&(*at).into(), Ct::Destination),
+        Bind::Link(_) | Bind::Any => Vec::new(),
+    }
 }
 
 #[cfg(test)]
