@@ -148,7 +148,7 @@ impl Node {
     /// Handles a stream to a peer that broke or could not be opened; messages may have been lost.
     pub fn handle_stream_failed(&mut self, now: Now, to: NodeId) {
         self.repair.abandon_pulls(&mut self.env, now, to);
-        self.requests.fail_requests(&mut self.env, to);
+        self.requests.fail_stream_requests(&mut self.env, to);
         self.keys.end_exchange(to);
     }
 

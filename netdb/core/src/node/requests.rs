@@ -71,6 +71,8 @@ struct OutgoingRequest {
     to: NodeId,
     until: Time,
     channel: Channel,
+    /// Whether the request was sent on a stream, because of its channel or its size.
+    is_on_stream: bool,
 }
 
 /// An incoming request that awaits this node's response.
@@ -120,15 +122,26 @@ impl Requests {
         }
         self.last_id += 1;
         let id = self.last_id;
-        self.outgoing
-            .insert(id, OutgoingRequest { to, until: now.mono + REQUEST_TIMEOUT, channel });
+        let until = now.mono + REQUEST_TIMEOUT;
+        let request = OutgoingRequest { to, until, channel, is_on_stream: false };
         if to == cx.env.id {
+            self.outgoing.insert(id, request);
             self.handle_request(cx, now, (to, id), topic.clone(), body, channel);
-        } else if !cx.send_on(now, to, &Message::Request(id, topic.clone(), body), channel) {
-            self.outgoing.remove(&id);
-            return Err(RequestError::Unreachable(to));
+        } else {
+            let bytes = wire::encode(&Message::Request(id, topic.clone(), body));
+            let is_on_stream =
+                channel == Channel::Stream || bytes.len() > cx.env.gossip.max_frame();
+            let is_sent = if is_on_stream {
+                cx.send_on_stream(to, bytes)
+            } else {
+                cx.send_bytes(now, to, bytes, true)
+            };
+            if !is_sent {
+                return Err(RequestError::Unreachable(to));
+            }
+            self.outgoing.insert(id, OutgoingRequest { is_on_stream, ..request });
         }
-        cx.env.timers.set(now.mono + REQUEST_TIMEOUT, Timer::Requests);
+        cx.env.timers.set(until, Timer::Requests);
         Ok(id)
     }
 
@@ -203,13 +216,22 @@ impl Requests {
         env.outputs.push_back(Output::Response { from, id, answer });
     }
 
-    /// Ends all requests to a node that failed or can't be reached.
+    /// Ends all requests to a node that has failed or left.
     pub(crate) fn fail_requests(&mut self, env: &mut Env, to: NodeId) {
+        self.fail_where(env, |outgoing| outgoing.to == to);
+    }
+
+    /// Ends the requests on a stream that has failed. Requests in frames continue, because UDP may still work.
+    pub(crate) fn fail_stream_requests(&mut self, env: &mut Env, to: NodeId) {
+        self.fail_where(env, |outgoing| outgoing.to == to && outgoing.is_on_stream);
+    }
+
+    fn fail_where(&mut self, env: &mut Env, is_selected: impl Fn(&OutgoingRequest) -> bool) {
         self.outgoing.retain(|&id, outgoing| {
-            let has_failed = outgoing.to == to;
+            let has_failed = is_selected(outgoing);
             if has_failed {
                 let answer = Err(RequestFailure::Unreachable);
-                env.outputs.push_back(Output::Response { from: to, id, answer });
+                env.outputs.push_back(Output::Response { from: outgoing.to, id, answer });
             }
             !has_failed
         });

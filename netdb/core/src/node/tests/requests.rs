@@ -86,6 +86,24 @@ fn private_requests_travel_on_streams_only() {
 }
 
 #[test]
+fn a_failed_stream_ends_only_the_requests_that_travel_on_it() {
+    let mut net = Net::new(2);
+    let other = net.id(1);
+    let small = net.ask(0, 1, vec![1]).unwrap();
+    let large = net.ask(0, 1, vec![1; MAX_REQUEST]).unwrap();
+    let private = net.call(0, |node, now| node.request_privately(now, other, &topic(), vec![1]));
+    net.call(0, |node, now| node.handle_stream_failed(now, other));
+    net.run(DELAY * 9);
+    assert_eq!(
+        net.ended(0),
+        [large, private.unwrap()].map(|id| (id, Err(RequestFailure::Unreachable)))
+    );
+    net.answer_all(1);
+    net.run(DELAY * 9);
+    assert_eq!(net.ended(0), [(small, Ok(vec![1]))]);
+}
+
+#[test]
 fn unanswered_requests_fail_with_a_specific_error() {
     let mut net = Net::new(3);
     // The receiving node has no handler for the topic, so it refuses the request.
