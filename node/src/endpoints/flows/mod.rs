@@ -1,6 +1,8 @@
 //! Measures traffic rates between endpoints and services on this host's networks. Kernel counters are
 //! installed only while a client keeps requesting the rates. Also reads the permanent counters of network policies.
 
+mod published;
+
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     io::{self, ErrorKind::NotFound},
@@ -21,6 +23,7 @@ use netnode_runtime::{state_dir::StateEntry, tasks::spawn_blocking};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use self::published::PublishedCounters;
 use crate::{
     dataplane::planning::PlanningClient,
     networks::Networks,
@@ -150,6 +153,7 @@ impl Flows {
 
     async fn sample(self: Arc<Self>) {
         let (mut counters, mut before) = (Counters::new(), Instant::now());
+        let mut published = PublishedCounters::default();
         let is_wanted = || {
             self.with_state(|state| {
                 state.take_if(|state| state.last_request.elapsed() > IDLE_TIMEOUT);
@@ -161,14 +165,18 @@ impl Flows {
             let elapsed = before.elapsed();
             before = Instant::now();
             let counted = spawn_blocking(move || {
-                let counted = read_counters(&flows, &networks, &mut counters);
-                (counted, counters)
+                let mut counted = read_counters(&flows, &networks, &mut counters);
+                if let Ok(counted) = &mut counted {
+                    let services = flows.networks.tables().services.borrow().clone();
+                    published.read(&flows.planning.locals(), &services, &flows.sandboxes, counted);
+                }
+                (counted, (counters, published))
             });
             let Ok((counted, kept)) = counted.await else {
                 // Stop sampling by clearing the state. The next request for traffic rates starts sampling again.
                 return self.with_state(|state| *state = None);
             };
-            counters = kept;
+            (counters, published) = kept;
             let rates = match counted {
                 Ok(counted) => Ok(self.summarise(counted, elapsed).await),
                 Err(error) => {
@@ -190,6 +198,8 @@ impl Flows {
             snapshot.locals.values().flat_map(Local::networks).collect();
         networks.sort_unstable();
         networks.dedup();
+        // The routing mesh only relays the traffic of published ports, which is counted in the containers.
+        networks.retain(|it| !self.networks.is_ingress(*it));
         networks
     }
 
@@ -277,17 +287,23 @@ fn read_counters(
                 Err(error) => return Err(error),
             },
         };
-        let now = counter.read()?;
-        let since = now.iter().map(|(pair, count)| {
-            // The counter of an address pair restarts from zero if its entry has expired.
-            let earlier = before.get(pair).filter(|earlier| earlier.bytes <= count.bytes);
-            let earlier = earlier.copied().unwrap_or_default();
-            let (bytes, opened) =
-                (count.bytes - earlier.bytes, count.opened.saturating_sub(earlier.opened));
-            (*pair, FlowCount { bytes, opened })
-        });
-        sent.insert(*network, since.collect());
-        *before = now;
+        sent.insert(*network, read_increase(counter, before)?);
     }
     Ok(sent)
+}
+
+/// Returns the traffic since the reading `before`, and replaces that reading.
+fn read_increase(counter: &mut FlowCounter, before: &mut Counts) -> io::Result<Counts> {
+    let now = counter.read()?;
+    let since = now.iter().map(|(pair, count)| {
+        // The counter of an address pair restarts from zero if its entry has expired.
+        let earlier = before.get(pair).filter(|earlier| earlier.bytes <= count.bytes);
+        let earlier = earlier.copied().unwrap_or_default();
+        let (bytes, opened) =
+            (count.bytes - earlier.bytes, count.opened.saturating_sub(earlier.opened));
+        (*pair, FlowCount { bytes, opened })
+    });
+    let since = since.collect();
+    *before = now;
+    Ok(since)
 }
