@@ -138,8 +138,9 @@ pub(crate) async fn record_events(control: Arc<Control>, rejected_joins: &mut u6
             }
             event = events.next() => match event {
                 Ok(NodeEvent::Member { node, state }) => {
-                    if members.insert(node, state) != Some(state) {
-                        record_member_state(&control, node, state).await;
+                    let before = members.insert(node, state);
+                    if before != Some(state) {
+                        record_member_state(&control, node, before, state).await;
                     }
                 }
                 Ok(_) | Err(EventsError::Missed(_)) => {}
@@ -181,12 +182,29 @@ fn retain_members<T>(of_hosts: &mut BTreeMap<NodeId, T>, members: &[MemberInfo])
     of_hosts.retain(|node, _| known.contains(node));
 }
 
-async fn record_member_state(control: &Control, node: NodeId, state: MemberState) {
+async fn record_member_state(
+    control: &Control,
+    node: NodeId,
+    before: Option<MemberState>,
+    state: MemberState,
+) {
     let Ok(names) = Names::load(&control.db).await else { return };
     let name = names.name_or_short_id(node);
     let subject = (Kind::Host, name.as_str(), None);
-    let state = convert::member_state(state).as_str();
-    control.journal.record_without_logging(&control.db, subject, Action::Other, state, None).await;
+    let text = |state| convert::member_state(state).as_str();
+    // A host that was only suspected, or that this host meets again after its own restart, has not come up. The journal
+    // remembers that across restarts.
+    let settled =
+        [MemberState::Alive, MemberState::Failed, MemberState::Restarting, MemberState::Left];
+    let short_id = node.short();
+    let last_settled = control.journal.find_latest(|event| {
+        let is_about_host =
+            event.kind == Kind::Host && (event.name == name || event.name == short_id);
+        settled.into_iter().find(|it| is_about_host && text(*it) == event.what)
+    });
+    let was_up = matches!(last_settled.or(before), Some(MemberState::Alive | MemberState::Suspect));
+    let what = if state == MemberState::Alive && was_up { "responds again" } else { text(state) };
+    control.journal.record_without_logging(&control.db, subject, Action::Other, what, None).await;
 }
 
 async fn record_sandbox_exit(control: &Control, network: NetworkId, name: &str) {

@@ -173,6 +173,6 @@ async fn uses(db: &NetDb, id: NetworkId) -> Result<Cluster, Stopped> {
 async fn forget_rules(control: &Control, name: &str) -> Result<bool, ApiError> {
     let Some((name, rules)) = control.networks.kept_rules(name) else { return Ok(false) };
     control.networks.remove_rules(&name, &rules, Reach::Known).await?;
-    control.record_network_event(name.as_str(), "had its kept policy rules removed").await;
+    control.record_network_event(name.as_str(), "removed the kept policy rules").await;
     Ok(true)
 }

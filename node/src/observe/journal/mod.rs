@@ -237,6 +237,11 @@ impl Journal {
         should_log
     }
 
+    /// Returns the result of `select` for the latest event that has one.
+    pub(crate) fn find_latest<T>(&self, select: impl Fn(&HostEvent) -> Option<T>) -> Option<T> {
+        lock(&self.events).iter().rev().find_map(|noted| select(&noted.event))
+    }
+
     /// Returns the latest `most` events with a number greater than `after` and no older than `since_us`.
     pub(crate) fn since(&self, after: u64, since_us: u64, most: usize) -> Vec<JournalEntry> {
         let events = lock(&self.events);
