@@ -1,11 +1,13 @@
-// The dashboard. It only reads. All text is set as text, never as markup, and the commands that it offers come from its own host.
+// The dashboard. It only reads. All text is set as text, never as markup. The commands that it offers come from its own host, or
+// from `commandLine`, which accepts only names.
 
-const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, services: 20, policies: 8, backends: 4, events: 10, kept: 500, ways: 12 };
+const MOST = { cards: 24, pills: 14, tiles: 600, talkers: 12, chips: 12, services: 20, policies: 8, denials: 3, backends: 4, events: 10, kept: 500, ways: 12 };
 const byId = (id) => document.getElementById(id);
 
 // The view is in the fragment: `#host=a&q=web`. A link may begin with the secret, which is taken out of the address bar.
 
 let secret = sessionStorage.getItem('secret') ?? '';
+let isRefused = false;
 let view;
 
 function readView() {
@@ -16,20 +18,24 @@ function readView() {
   }
   view = Object.fromEntries(new URLSearchParams(rest));
 }
-// A link that is opened in a new tab gets the secret from the open one.
+// A tab whose secret is missing or has expired asks the other tabs, and takes the first secret that netnode accepts.
 const tabs = new BroadcastChannel('secret');
-tabs.onmessage = ({ data }) => {
+tabs.onmessage = async ({ data }) => {
   if (secret && !data) tabs.postMessage(secret);
-  if (secret || !data) return;
+  if (!isRefused || !data || data === secret) return;
+  if (!await request('/v1/networks', data).then(({ ok }) => ok, () => false)) return;
   sessionStorage.setItem('secret', data);
   location.reload();
 };
 const linkTo = (subject) => `#${new URLSearchParams({ ...subject, ...(view.q && { q: view.q }) })}`;
 
+const request = (path, token) => fetch(path, { headers: { Authorization: `Bearer ${token}` }, signal: AbortSignal.timeout(60_000) })
+  .catch((cause) => { throw Object.assign(new Error(cause.message, { cause }), { name: 'Unreachable' }); });
+
 async function get(path) {
-  const answer = await fetch(path, { headers: { Authorization: `Bearer ${secret}` }, signal: AbortSignal.timeout(60_000) });
+  const answer = await request(path, secret);
   const body = await answer.json();
-  if (!answer.ok) throw new Error(body.error?.message ?? answer.statusText);
+  if (!answer.ok) throw Object.assign(new Error(body.error?.message ?? answer.statusText), { status: answer.status });
   return body;
 }
 
@@ -89,6 +95,15 @@ function ago(us) {
   return make('time', { datetime: at.toJSON(), title: at.toLocaleString() }, words);
 }
 
+// Returns a shell command, or null if an argument is more than a name, an address or a port. A container chooses the domain
+// names that it looks up, and other hosts supply the rest.
+function commandLine(start, ...args) {
+  if (!args.every((it) => /^[\w@[][\w.@:/[\]-]*$/.test(it))) return null;
+  return [start, ...args.map((it) => (/[[\]]/.test(it) ? `'${it}'` : it))].join(' ');
+}
+const commandBlock = (label, command) => command && make('div', { class: 'command' },
+  make('span', {}, label), make('code', {}, command), make('button', { type: 'button', 'data-copy': command, 'aria-label': `Copy ${command}` }, 'Copy'));
+
 function copy(text, button) {
   const label = button.textContent;
   navigator.clipboard.writeText(text).then(() => {
@@ -99,7 +114,7 @@ function copy(text, button) {
 
 // The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], denials: [], problems: [], closed: [] };
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], denials: [], problems: [], closed: [], diagnoses: {} };
 const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
 const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
 const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
@@ -111,12 +126,18 @@ const isInternal = (network) => network === 'ingress' || network === 'netnode_gw
 const storedName = (host) => `host-${host.id.slice(0, 8)}`;
 const shownName = (text) => text.replace(/^[^:]+/, (name) => cluster.hostNames.get(name) ?? name);
 
+// A host without netnode counts as failed, but its containers still run.
+const isDown = (host) => host.is_shut_down || (host.state === 'failed' && !host.lacks_daemon);
+// The tables in which `netdbctl compose` keeps its records
+const isBookkeeping = ({ kind, name }) => kind === 'table' && /^(compose-|service-decisions$)/.test(name);
+
 function learn(overview, allNetworks, services) {
   const networks = allNetworks.filter(({ name }) => !isInternal(name));
   const isAnew = overview.version < cluster.version;
   const events = [...overview.events, ...(isAnew ? [] : cluster.events)];
   Object.assign(cluster, overview, { skew: overview.now_us / 1000 - Date.now() });
-  cluster.events = events.filter((it) => !isInternal(it.kind === 'network' ? it.name : it.network)).sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
+  cluster.events = events.filter((it) => !isBookkeeping(it) && !isInternal(it.kind === 'network' ? it.name : it.network))
+    .sort((one, other) => other.at_us - one.at_us).slice(0, MOST.kept);
   const namesakes = Map.groupBy(cluster.hosts, ({ name }) => name);
   for (const host of cluster.hosts) if (namesakes.get(host.name).length > 1) host.name += ` (${host.id.slice(0, 8)})`;
   cluster.hosts.sort(byName);
@@ -125,36 +146,42 @@ function learn(overview, allNetworks, services) {
   cluster.endpoints = new Map(cluster.hosts.map((host) => [host.id, host.endpoints?.filter(({ network }) => !isInternal(network)) ?? cluster.endpoints.get(host.id) ?? []]));
   // What has been moved off a dead host is not there any more.
   const living = new Set(cluster.hosts.filter(({ state }) => state !== 'failed').flatMap(({ id }) => cluster.endpoints.get(id).map((it) => it.id)));
+  const named = new Map(services.map((it) => [`${it.network_name} ${it.name}`, it]));
+  const serviceOf = ({ network, service }) => named.get(`${network} ${service}`);
   for (const host of cluster.hosts) {
     const own = cluster.endpoints.get(host.id).filter(({ id }) => host.state !== 'failed' || !living.has(id))
       .filter(({ name, netns }) => name !== storedName(host) || !['host', ''].includes(netns));
     host.containers = [...Map.groupBy(own, ({ name, netns }) => `${name} ${netns}`).values()].map((endpoints) => ({
       name: endpoints[0].name, endpoints, host, fault: !host.is_shut_down && endpoints.find(({ fault }) => fault)?.fault,
-      text: [host.name, host.address, ...endpoints.flatMap((it) => [it.name, it.network, it.service, ...it.addresses])].join(' ').toLowerCase(),
+      terms: containerTerms(host, endpoints, serviceOf),
     })).sort(byName);
   }
   const endpoints = cluster.hosts.flatMap((host) => host.containers.flatMap((container) => container.endpoints.map((it) => ({ ...it, host }))));
   const local = new Set(endpoints.map(({ network }) => network)).difference(new Set(networks.map(({ name }) => name)));
   cluster.networks = [...networks.toSorted((one, other) => one.created_us - other.created_us), ...[...local].map((name) => ({ name, driver: 'local to its host' }))];
   cluster.colours = new Map(cluster.networks.map(({ name }, place) => [name, place]));
-  // The last report of a host that was shut down is out of date. As in `doctor`, only the tables count its backends.
-  const ofService = Map.groupBy(endpoints.filter(({ host }) => !host.is_shut_down), (it) => `${it.network} ${it.service}`);
+  const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
   cluster.blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
   const isClosed = ({ name, host }) => cluster.closed.some((it) => it.host === host.id && it.what === name);
   cluster.services = services.map((service) => {
-    const reported = ofService.get(`${service.network_name} ${service.name}`) ?? [];
+    const known = ofService.get(`${service.network_name} ${service.name}`) ?? [];
+    // The last report of a host that was shut down is out of date, and the tables count its backends until it has failed.
+    const reported = known.filter(({ host }) => !host.is_shut_down);
+    const gone = known.filter(({ host }) => host.is_shut_down && host.state !== 'failed').length;
     const serving = reported.filter((it) => it.serves && it.host.state !== 'failed');
     // The tables also count backends on hosts that give no report.
-    const [all, ready] = [Math.max(reported.length, service.backends?.all ?? 0), service.backends?.ready ?? serving.length];
+    const all = Math.max(reported.length, (service.backends?.all ?? 0) - gone);
+    const ready = gone ? Math.max(serving.length, (service.backends?.ready ?? 0) - gone) : service.backends?.ready ?? serving.length;
     const troubleOf = (it) => {
-      if (it.host.state === 'failed') return 'host down';
+      if (isDown(it.host)) return 'host down';
       if (it.fault) return 'no network';
       if (!it.serves) return 'not ready';
       if (cluster.blocked.has(it.host.id)) return 'unreachable';
       return isClosed(it) ? 'not listening' : '';
     };
     const backends = reported.map((it) => ({ ...it, trouble: troubleOf(it) })).sort((one, other) => Boolean(other.trouble) - Boolean(one.trouble) || byName(one, other));
-    return { ...service, reported: backends, all, ready, blocked: backends.filter((it) => it.serves && it.trouble && it.host.state !== 'failed').length };
+    const blocked = backends.filter((it) => it.serves && it.trouble && it.host.state !== 'failed').length;
+    return { ...service, reported: backends, all, ready, blocked, terms: serviceTerms(service) };
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
   const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${shownName(name)}`;
@@ -162,7 +189,7 @@ function learn(overview, allNetworks, services) {
   const endOf = (network, name) => (boxes.has(`${network} ${name}`) || cluster.hostNames.has(name) ? name : 'elsewhere');
   const denied = cluster.denials.map(({ network, client, server }) =>
     ({ network, from: endOf(network, client), to: endOf(network, server), bytes_per_s: 0, opened_per_1000_s: 0, isDenied: true }));
-  cluster.flows = [...cluster.flows, ...denied].map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
+  cluster.flows = [...cluster.flows.filter(({ network }) => !isInternal(network)), ...denied].map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
 }
 
 // A box in the graph is `NETWORK NAME`, so two stacks may use one name. On all its networks a container has one box, that of its service.
@@ -178,24 +205,66 @@ const partsOf = (box) => box.split(/ (.*)/s);
 // What a click or the filter leaves of it
 
 const words = () => (view.q ?? '').toLowerCase().split(/\s+/).filter(Boolean);
-const matches = (text) => words().every((word) => text.toLowerCase().includes(word));
+const includesWords = (text) => words().every((word) => text.toLowerCase().includes(word));
 const isContainer = (it, name, network) => it.name === name && (!network || it.endpoints.some((on) => on.network === network));
 const isNarrowed = () => Boolean(view.q || view.host || view.service || view.network);
 
+// The terms by which the filter finds something. `ports` are ranges, each `[first, last, protocol]`.
+function termsOf({ names, addresses = [], ids = [], ports = [] }) {
+  const lower = (all) => all.filter(Boolean).map((it) => it.toLowerCase());
+  return { text: lower([...names, ...addresses]).join(' '), addresses: lower(addresses).map(bareAddress), ids, ports };
+}
+// Removes a prefix length, or the port of a host's address.
+const bareAddress = (text) => text.replace(/\/\d+$/, '').replace(/^(?:\[(.*)\]|([\d.]+)):\d+$/, '$1$2');
+const isDockerId = (alias) => /^[0-9a-f]{12}$/.test(alias);
+const aliasesOf = (service) => service.labels?.['netnode.aliases']?.split(',') ?? [];
+const rangeOf = ({ published, count: ports, protocol }) => [published, published + (ports ?? 1) - 1, protocol];
+const serviceTerms = (it) => termsOf({ names: [it.network_name, it.name, ...aliasesOf(it)], addresses: it.vips, ports: it.ports.map(rangeOf) });
+const hostTerms = ({ name, address }) => termsOf({ names: [name], addresses: [address] });
+
+function containerTerms(host, endpoints, serviceOf) {
+  const [aliases, services] = [endpoints.flatMap((it) => it.aliases ?? []), endpoints.map(serviceOf).filter(Boolean)];
+  const mappings = endpoints.flatMap((it) => it.published).map((it) => it.match(/(\d+)(?:-(\d+))?:[\d-]+\/(\w+)$/)).filter(Boolean);
+  return termsOf({
+    names: [host.name, ...endpoints.flatMap((it) => [it.name, it.network, it.service]), ...aliases.filter((it) => !isDockerId(it)), ...services.flatMap(aliasesOf)],
+    addresses: [host.address, ...endpoints.flatMap((it) => it.addresses)],
+    ids: [...aliases.filter(isDockerId), ...endpoints.map(({ id }) => id.slice(0, 12))],
+    ports: [...mappings.map(([, first, last, protocol]) => [Number(first), Number(last ?? first), protocol]), ...services.flatMap((it) => it.ports.map(rangeOf))],
+  });
+}
+
+// Returns a test for whether terms match every word of the filter.
+function searchTest() {
+  const tests = words().map((word) => {
+    // A whole address must not find the longer addresses that begin with it.
+    const isKnown = () => cluster.hosts.some((host) => host.containers.some((it) => it.terms.addresses.includes(word)));
+    if (/^\d+(\.\d+){3}$/.test(word) || (word.includes(':') && isKnown())) return (terms) => terms.addresses.includes(word);
+    const [, port, protocol] = word.match(/^:?(\d+)(?:\/(\w+))?$/) ?? [];
+    // As in `netdbctl`, an ID needs four digits. Only the first twelve are known.
+    const id = /^[0-9a-f]{4,64}$/.test(word) && word.slice(0, 12);
+    return (terms) => terms.text.includes(word) || (id && terms.ids.some((it) => it.startsWith(id)))
+      || terms.ports.some(([first, last, own]) => first <= Number(port) && Number(port) <= last && own === (protocol ?? own));
+  });
+  return (terms) => tests.every((test) => test(terms));
+}
+
 function narrow() {
-  const wanted = words();
+  const isFound = searchTest();
   const isOn = (it) => (!view.network || it.network === view.network) && (!view.service || it.service === view.service);
-  const fits = (it) => (!view.container || it.name === view.container) && it.endpoints.some(isOn) && wanted.every((word) => it.text.includes(word));
+  const fits = (it) => (!view.container || it.name === view.container) && it.endpoints.some(isOn) && isFound(it.terms);
   const hosts = cluster.hosts.filter((host) => !view.host || host.name === view.host)
     .map((host) => ({ ...host, containers: isNarrowed() ? host.containers.filter(fits) : host.containers }))
-    .filter((host) => host.containers.length || (!view.network && !view.service && matches(`${host.name} ${host.address}`)));
+    .filter((host) => host.containers.length || (!view.network && !view.service && isFound(hostTerms(host))));
   const endpoints = isNarrowed() ? hosts.flatMap((host) => host.containers.flatMap((it) => it.endpoints.filter(isOn))) : [];
   const names = new Set(endpoints.flatMap((it) => [`${it.network} ${it.name}`, `${it.network} ${it.service}`]));
   const has = (network, name) => !isNarrowed() || names.has(`${network} ${name}`);
-  const isNamed = ({ network_name: network, name, vips }) =>
-    !view.host && isOn({ network, service: name }) && matches([network, name, ...vips].join(' '));
+  const isNamed = ({ network_name: network, name, terms }) => !view.host && isOn({ network, service: name }) && isFound(terms);
+  // An end of a denied connection may be an address, a domain name or a container that has exited.
+  const namesDenial = ({ network, client, server, port }) => !view.host && !view.service && isOn({ network })
+    && isFound(termsOf({ names: [network, shownName(client), shownName(server), port], addresses: [client, server] }));
   return {
     hosts, has,
+    denials: cluster.denials.filter((it) => has(it.network, it.client) || has(it.network, it.server) || namesDenial(it)),
     services: cluster.services.filter((service) => has(service.network_name, service.name) || isNamed(service)),
     flows: cluster.flows.filter((flow) => flow.ends.some((name) => has(flow.network, name)) || [flow.from, flow.to].some((box) => has(...partsOf(box)))),
   };
@@ -233,28 +302,37 @@ const isSilent = (host) => !host.is_shut_down && !host.lacks_daemon && (host.is_
 function titled(problem) {
   const names = namesOf(problem.hosts);
   const hosts = !names.length ? 'another host' : names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
-  const isDown = problem.cause === 'down';
-  const form = isDown && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'There is a problem on %';
+  const isOutage = problem.cause === 'down';
+  const form = isOutage && !problem.is_fault ? 'Only a minority of the hosts is up' : CAUSES[problem.cause]?.[0] ?? 'There is a problem on %';
   const lost = count(sum(problem.hosts, (id) => hostOf(id).containers?.length ?? 0), 'container');
   const what = `${lost} affected. Check that ${names.length > 1 ? 'these machines are' : 'the machine is'} on and connected, and that netnode is running.`;
   const title = capital(form.replace('$', names.length > 1 ? 'are' : 'is').replace('%', () => hosts));
-  return { ...problem, title, lines: isDown && problem.is_fault ? [{ what }] : problem.lines };
+  return { ...problem, title, lines: isOutage && problem.is_fault ? [{ what }] : problem.lines };
 }
+
+const titleOf = (start, noun) => (subjects) => `${start} ${listed(subjects.map(({ name }) => name), noun)}`;
+const hasReport = (host) => host.state === 'alive' && !host.is_silent;
+
+// The faults that the page finds itself. Each has its subjects, their title, and a test for whether a subject has recovered.
+const OWN_FAULTS = {
+  stopped: { all: () => cluster.hosts, has: (it) => it.lacks_daemon, isOver: hasReport, title: titleOf('netnode is not running on', 'host') },
+  unserved: { all: () => cluster.services, has: (it) => it.all && !it.ready, isOver: (it) => it.ready > 0, title: titleOf('No backend is ready for', 'service') },
+  clashing: { all: () => cluster.services, has: (it) => it.state.state === 'conflict', isOver: () => true, title: titleOf('A conflict affects', 'service') },
+};
 
 function problems() {
   const all = cluster.problems.map(titled);
-  const add = (subjects, noun, title, rest) => subjects.length
-    && all.push({ title: `${title} ${listed(subjects.map(({ name }) => name), noun)}`, lines: [], commands: [], ...rest });
-  const stopped = cluster.hosts.filter((it) => it.lacks_daemon);
-  add(stopped, 'host', 'netnode is not running on', { is_fault: true, commands: [{ command: 'systemctl restart netnode', hosts: stopped.map(({ id }) => id) }] });
+  const add = (subjects, title, rest) => subjects.length && all.push({ title: title(subjects), lines: [], commands: [], ...rest });
+  const [stopped, unserved, clashing] = ['stopped', 'unserved', 'clashing'].map((kind) => OWN_FAULTS[kind].all().filter(OWN_FAULTS[kind].has));
+  add(stopped, OWN_FAULTS.stopped.title, { is_fault: true, commands: [{ command: 'systemctl restart netnode', hosts: stopped.map(({ id }) => id) }] });
   const commands = [{ command: 'netdbctl service ls', hosts: [] }];
-  const unserved = cluster.services.filter((it) => it.all && !it.ready);
-  const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => host.state === 'failed'));
-  add(unserved, 'service', 'No backend is ready for', { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
-  const clashing = cluster.services.filter(({ state }) => state.state === 'conflict');
-  add(clashing, 'service', 'A conflict affects', { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
-  add(cluster.services.filter((it) => !it.all), 'service', 'There is no backend for', { commands });
-  add(cluster.hosts.filter(isSilent), 'host', 'No report from', { lines: [{ what: 'netnode on that host is stopped or is unreachable from this host' }] });
+  const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => isDown(host)));
+  add(unserved, OWN_FAULTS.unserved.title, { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
+  add(clashing, OWN_FAULTS.clashing.title, { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
+  add(cluster.services.filter((it) => !it.all), titleOf('There is no backend for', 'service'), { commands });
+  const clients = [...new Set(cluster.denials.map(({ client }) => shownName(client)))].map((name) => ({ name }));
+  add(clients, titleOf('Policies deny connections from', 'client'), { lines: [{ what: 'see “Denied traffic” below for the next steps' }] });
+  add(cluster.hosts.filter(isSilent), titleOf('No report from', 'host'), { lines: [{ what: 'netnode on that host is stopped or is unreachable from this host' }] });
   return all;
 }
 
@@ -262,9 +340,8 @@ function problemBlock({ title, is_fault: isFault, lines, commands }, isHeadline)
   return make('div', { class: `problem ${isFault ? 'bad' : 'doubtful'}` },
     !isHeadline && make('strong', {}, whole(title)),
     lines.map(({ host, what }) => make('p', {}, host && make('span', { class: 'faint' }, `${hostOf(host).name} reports: `), prose(host ? what : capital(what)))),
-    commands.map(({ command, hosts }) => make('div', { class: 'command' },
-      make('span', {}, `Run on ${hosts.length > 3 ? `${namesOf(hosts).slice(0, 3).join(', ')} and ${hosts.length - 3} more` : listed(namesOf(hosts)) || 'any host'}:`),
-      make('code', {}, command), make('button', { type: 'button', 'data-copy': command, 'aria-label': `Copy ${command}` }, 'Copy'))));
+    commands.map(({ command, hosts }) => commandBlock(
+      `Run on ${hosts.length > 3 ? `${namesOf(hosts).slice(0, 3).join(', ')} and ${hosts.length - 3} more` : listed(namesOf(hosts)) || 'any host'}:`, command)));
 }
 
 function headline(tone, sign, text) {
@@ -371,7 +448,7 @@ function showTalk({ flows }) {
   const layers = layersOf([...boxes].sort(collator.compare), arrows);
   show('talk',
     arrows.length ? make('div', { class: 'graph' }, layers.map((layer) => make('div', { class: 'layer' }, layer.map((box) => talker(box, boxes)))))
-      : faint('No traffic between containers right now.'),
+      : faint(isNarrowed() ? 'No traffic matches the filter.' : 'No traffic between containers right now.'),
     arrows.length > 0 && (view.host || view.container) && faint('Rates are totals for each service.'),
     all.length > arrows.length && faint(`Showing the busiest ${arrows.length} of ${count(all.length, 'pair')}. Click a service or use the filter to see the rest.`),
     cluster.uncounted.length > 0 && faint(`Traffic is not measured on ${listed(namesOf(cluster.uncounted.map(({ host }) => host)), 'host')}: ${cluster.uncounted[0].what}`));
@@ -431,30 +508,62 @@ function drawArrows() {
   graph.append(draw('svg', { role: 'img', 'aria-label': spoken }, lines, labels.map(({ x, y, text }) => draw('text', { x, y }, text))));
 }
 
-// Policies, sorted by the number of denied connections
+// Denied connections with their next steps, and policies, sorted by the number of denied connections
+
+// A narrow screen has no column headings, so each cell carries its own.
+const cell = (heading, ...children) => make('td', {}, make('span', { class: 'heading' }, `${heading}: `), children);
+const table = (headings, rows) => make('table', {}, make('tr', {}, headings.map((title) => make('th', {}, title))), rows);
 
 function policyRow({ network, subject, direction, origin, rules, denied, notes, gaps }) {
   const isInbound = direction === 'allow';
   const allowed = origin === 'isolate' ? 'only what other rules allow' : rules.map(shownName).join(', ');
   return make('tr', {},
-    make('td', {}, dot(network), ' ', subject === 'any' ? `all on ${network}` : shownName(subject)),
-    make('td', {}, said(`${denied.toLocaleString('en')} ${isInbound ? 'inbound' : 'outbound'}`, denied ? 'doubtful' : '')),
-    make('td', {}, allowed, ' ', make('small', {}, `(${origin})`), each([...gaps.map((gap) => said(gap, 'bad')), ...notes.map((note) => said(note, 'doubtful'))])));
+    cell('Rules of', dot(network), ' ', subject === 'any' ? `all on ${network}` : shownName(subject)),
+    cell('Denied', said(`${denied.toLocaleString('en')} ${isInbound ? 'inbound' : 'outbound'}`, denied ? 'doubtful' : '')),
+    cell('Allowed', allowed, ' ', make('small', {}, `(${origin})`), each([...gaps.map((gap) => said(gap, 'bad')), ...notes.map((note) => said(note, 'doubtful'))])));
 }
 
-function denialRow({ network, client, server, port, count: attempts }) {
-  return make('tr', {}, make('td', {}, dot(network), ' ', shownName(client)), make('td', {}, shownName(server)), make('td', {}, port), make('td', {}, attempts.toLocaleString('en')));
+const isAddress = (text) => /^[\d.]+$|:/.test(text);
+const restrictedEnd = ({ direction, client, server }) => (direction === 'allow' ? server : client);
+const isRuleFor = (denial, { network, direction, subject }) => network === denial.network && direction === denial.direction && [restrictedEnd(denial), 'any'].includes(subject);
+// In a rule, these words mean many peers, and not the container with that name.
+const RULE_KEYWORDS = ['any', 'none', 'project', 'devices', 'internet', 'lan', 'host'];
+
+function denialSteps(denial) {
+  const { network, direction, port } = denial;
+  const [client, server, isInbound] = [shownName(denial.client), shownName(denial.server), direction === 'allow'];
+  const hasPort = /^\d+\/\w+$/.test(port);
+  const withPort = (peer) => (hasPort ? `${peer.includes(':') ? `[${peer}]` : peer}:${port.replace('/tcp', '')}` : peer);
+  const why = !isAddress(client) && commandLine('netdbctl why', client, withPort(server));
+  const policies = cluster.policies.filter((it) => isRuleFor(denial, it));
+  // A rule without a port would allow every port, and a first rule would deny all other connections.
+  const isExact = hasPort && policies.length > 0 && ![client, server].some((it) => RULE_KEYWORDS.includes(it.toLowerCase()));
+  const allow = isExact && commandLine(`netdbctl policy ${isInbound ? 'allow' : 'egress'}`, network, client, withPort(server));
+  const label = allow && policies.some(({ origin }) => origin === 'label')
+    && make('p', {}, 'Or add ', make('code', {}, withPort(isInbound ? client : server)), ' to the label ', make('code', {}, `netnode.${direction}`), ` of ${shownName(restrictedEnd(denial))}.`);
+  return why || allow ? [commandBlock('To explain it:', why), commandBlock('To allow it:', allow), label] : commandBlock('For details:', 'netdbctl policy denied');
 }
 
-function showPolicies({ has, hosts }) {
+function denialRows(denial, hasSteps) {
+  const { network, client, server, port, count: attempts } = denial;
+  return [make('tr', {}, cell('Denied client', dot(network), ' ', shownName(client)), cell('Server', shownName(server)), cell('Port', port), cell('Attempts', attempts.toLocaleString('en'))),
+    hasSteps && make('tr', { class: 'steps' }, make('td', { colspan: 4 }, denialSteps(denial)))];
+}
+
+function showPolicies({ has, hosts, denials: unsorted }) {
+  // A fixed order keeps a command in its place while the user reaches for it.
+  const keyOfDenial = ({ network, client, server, port }) => [network, client, server, port].join(' ');
+  const denials = unsorted.slice(0, MOST.policies).sort((one, other) => collator.compare(keyOfDenial(one), keyOfDenial(other)));
   const isShown = (network) => hosts.some((host) => host.containers.some((it) => it.endpoints.some((on) => on.network === network)));
-  const all = cluster.policies.filter(({ network, subject }) => has(network, subject) || (subject === 'any' && isShown(network)));
-  const denials = cluster.denials.filter(({ network, client, server }) => has(network, client) || has(network, server));
-  byId('policies').parentElement.hidden = !all.length;
+  const all = cluster.policies.filter((it) => has(it.network, it.subject) || (it.subject === 'any' && isShown(it.network)) || denials.some((denial) => isRuleFor(denial, it)));
+  const withSteps = isNarrowed() ? MOST.policies : MOST.denials;
+  byId('policies').parentElement.hidden = !all.length && !denials.length;
   show('policies',
-    denials.length > 0 && make('table', {}, make('tr', {}, ['Denied client', 'Server', 'Port', 'Attempts'].map((title) => make('th', {}, title))), denials.slice(0, MOST.policies).map(denialRow)),
-    denials.length > MOST.policies && faint(prose(`And ${denials.length - MOST.policies} more: run \`netdbctl policy denied\`.`)),
-    all.length > 0 && make('table', {}, make('tr', {}, ['Containers', 'Denied', 'Allowed'].map((title) => make('th', {}, title))), all.slice(0, MOST.policies).map(policyRow)),
+    denials.length ? table(['Denied client', 'Server', 'Port', 'Attempts'], denials.map((denial, place) => denialRows(denial, place < withSteps)))
+      : faint(isNarrowed() ? 'No denied connection matches the filter.' : 'No connection was denied in the last minute.'),
+    denials.length > withSteps && faint('To see the next steps for another client, type its name into the filter.'),
+    unsorted.length > MOST.policies && faint(prose(`And ${unsorted.length - MOST.policies} more: run \`netdbctl policy denied\`.`)),
+    all.length > 0 && table(['Rules of', 'Denied', 'Allowed'], all.slice(0, MOST.policies).map(policyRow)),
     all.length > MOST.policies && faint(prose(`And ${all.length - MOST.policies} more: run \`netdbctl policy ls\`.`)));
 }
 
@@ -462,7 +571,7 @@ function showPolicies({ has, hosts }) {
 
 function backendPill({ name, host, network, trouble }) {
   return link({ container: name, host: host.name, network }, { class: `pill ${colour(network)} ${trouble ? 'bad' : ''}` },
-    make('span', {}, name), make('small', {}, [host.name, trouble].filter(Boolean).join(', ')));
+    make('span', {}, name), make('small', {}, [host.name, trouble || (host.lacks_daemon && 'without netnode')].filter(Boolean).join(', ')));
 }
 
 function serviceRow(service) {
@@ -481,8 +590,8 @@ function showServices({ services }) {
   const all = services.toSorted((one, other) => urgency(one) - urgency(other));
   const most = innerWidth < 700 ? MOST.backends : MOST.services;
   show('services',
-    all.length ? make('table', {}, make('tr', {}, ['Service', 'Published ports', 'State', 'Backends'].map((title) => make('th', {}, title))), all.slice(0, most).map(serviceRow))
-      : faint('No services.'),
+    all.length ? table(['Service', 'Published ports', 'State', 'Backends'], all.slice(0, most).map(serviceRow))
+      : faint(isNarrowed() ? 'No services match the filter.' : 'No services.'),
     all.length > most && faint(`And ${count(all.length - most, 'more service')}${toneOf(all[most]) ? '' : ', all healthy'}: use the filter.`));
 }
 
@@ -502,17 +611,23 @@ function subjectOf({ name, host, endpoints }) {
   return { container: name, host: host.name, ...(host.containers.filter((it) => it.name === name).length > 1 && { network: endpoints[0].network }) };
 }
 
+// A search result shows the address that was searched for, or else its first address.
+function shownAddress({ endpoints }) {
+  const all = endpoints.flatMap((it) => it.addresses.map(bareAddress));
+  return all.find((it) => words().some((word) => /[.:]/.test(word) && it.includes(word))) ?? all[0];
+}
+
 function pill(container) {
   const [name, subject, networks] = [container.name, subjectOf(container), container.endpoints.map(({ network }) => network)];
   return choice(subject, { class: `pill ${colour(networks[0])} ${container.fault ? 'bad' : ''}`, title: container.fault },
-    networks.map(dot), make('span', {}, name), container.fault && make('small', {}, container.fault.split(':')[0]));
+    networks.map(dot), make('span', {}, name), view.q && make('small', {}, shownAddress(container)), container.fault && make('small', {}, container.fault.split(':')[0]));
 }
 
 function card(host, most) {
   const [tone, why] = trouble(host);
   const all = host.containers.toSorted((one, other) => Boolean(other.fault) - Boolean(one.fault));
   const total = hostOf(host.id).containers.length;
-  return make('article', { class: `host ${tone ?? ''} ${host.state === 'failed' ? 'down' : ''}` },
+  return make('article', { class: `host ${tone ?? ''} ${isDown(host) ? 'down' : ''}` },
     make('p', {}, link({ host: host.name }, {}, host.name), make('small', {}, (all.length < total ? `${all.length} of ` : '') + count(total, 'container'))),
     why && make('p', { class: 'said' }, `${tone === 'bad' ? '✕' : '?'} ${why}`),
     make('div', { class: 'row' }, all.slice(0, most).map((it) => pill(it)),
@@ -546,7 +661,7 @@ function showHosts({ hosts }) {
 }
 
 function showLegend() {
-  const networks = cluster.networks.toSorted(byName).sort((one, other) => matches(other.name) - matches(one.name));
+  const networks = cluster.networks.toSorted(byName).sort((one, other) => includesWords(other.name) - includesWords(one.name));
   show('legend', networks.length > 0 && make('span', { class: 'faint' }, 'Networks:'),
     networks.slice(0, MOST.chips).map(({ name }) => link({ network: name }, { class: `pill ${colour(name)}`, 'aria-current': view.network === name && !view.service && 'true' }, dot(name), make('span', {}, name))),
     networks.length > MOST.chips && make('span', { class: 'faint' }, `and ${networks.length - MOST.chips} more`),
@@ -555,16 +670,21 @@ function showLegend() {
 
 // What changed: like events within two minutes make one sentence, and what the verdict or a later event says is left out
 
+const SAME_TIME_US = 120e6;
+
 // A phrase has a form for one subject and a form for several.
 const phrase = (one, several = one) => ({ one, several });
 
 // The `what` of a change of membership is the member's state in the API.
 const HOST_STATES = { alive: phrase(' came up'), failed: { ...phrase(' went down'), isBad: true }, left: phrase(' left the cluster'), restarting: phrase(' stopped netnode') };
+// A suspicion that passes is not a change.
+const PASSING_STATES = ['suspect', 'responds again'];
 const joined = { ...phrase(' joined'), namesNetwork: true };
 const ENDPOINT_ACTIONS = {
   attached: joined,
   moved: joined,
   detached: { ...phrase(' left'), namesNetwork: true },
+  changed: phrase(' was updated', ' were updated'),
   // The reason is in the verdict while it lasts, and in `netdbctl events`.
   failed: phrase(' lost its network', ' lost their network'),
 };
@@ -572,20 +692,51 @@ const ENDPOINT_ACTIONS = {
 function phraseOf({ kind, name, action, what }) {
   if (kind === 'endpoint' && cluster.hostNames.has(name)) return null;
   const quoted = phrase(`: ${what}`);
-  if (kind === 'host') return HOST_STATES[what] ?? (what === 'suspect' ? null : quoted);
+  if (kind === 'host') return HOST_STATES[what] ?? (PASSING_STATES.includes(what) ? null : quoted);
   if (['degraded', 'refused', 'opened', 'recovered'].includes(action)) return null;
   if (kind === 'endpoint') return ENDPOINT_ACTIONS[action] ?? quoted;
   return ['created', 'removed', 'changed', 'evicted'].includes(action) ? phrase(` was ${what}`, ` were ${what}`) : quoted;
 }
 
+// These faults lie between two hosts, and also vanish when the other host goes down.
+const PATH_CAUSES = ['blocked', 'mtu', 'checksums', 'wireguard'];
+
+// Returns one entry for each fault and subject. `isOver` needs evidence of a recovery, because a fault also vanishes when its
+// host stops reporting. `exists` is false once the subject has been removed.
+function currentFaults() {
+  const diagnosed = cluster.problems.filter((it) => it.is_fault && it.cause !== 'down').flatMap(({ cause, hosts }) => {
+    const title = (ids) => titled({ cause, is_fault: true, hosts: ids.filter(Boolean) }).title;
+    const running = cluster.hosts.filter((host) => host.state !== 'failed' && !host.is_shut_down).map(({ id }) => id);
+    // Other hosts may report a fault without knowing its host.
+    return (hosts.length ? hosts : ['']).map((id) => {
+      const reporters = id ? [id] : running.filter((it) => cluster.diagnoses[it]?.includes(cause));
+      const witnesses = !id || PATH_CAUSES.includes(cause) ? running : reporters;
+      const isOver = () => witnesses.every((it) => cluster.diagnoses[it] || !cluster.byId.has(it)) && !reporters.some((it) => cluster.diagnoses[it]?.includes(cause));
+      return { key: `${cause} ${id}`, kind: `${cause} ${Boolean(id)}`, subject: id, title, isOver, exists: () => !id || cluster.byId.has(id) };
+    });
+  });
+  const own = Object.entries(OWN_FAULTS).flatMap(([kind, { all, has, isOver, title }]) => all().filter(has).map((subject) => {
+    const identity = (it) => it.id ?? it.name;
+    const find = () => all().find((it) => identity(it) === identity(subject));
+    return { key: `${kind} ${identity(subject)}`, kind, subject, title, isOver: () => isOver(find()), exists: find };
+  }));
+  return new Map([...diagnosed, ...own].map((it) => [it.key, it]));
+}
+
 // No host keeps a history of faults, so the page notes those that come and go while it is open.
 function noteFaults() {
-  if (cluster.is_examining) return;
-  const [before, now] = [cluster.faults, problems().filter((it) => it.is_fault && it.cause !== 'down').map(({ title }) => title)];
-  const note = (name, what) => cluster.events.unshift({ kind: 'fault', name, what, network: name, host: {}, at_us: cluster.now_us });
-  before?.filter((title) => !now.includes(title)).forEach((title) => note(title, 'over'));
-  now.filter((title) => before && !before.includes(title)).forEach((title) => note(title, 'found'));
-  cluster.faults = now;
+  if (!cluster.faults && cluster.is_examining) return;
+  const now = currentFaults();
+  const before = cluster.faults ?? now;
+  const note = (faults, what) => Map.groupBy(faults, ({ kind }) => kind).forEach((like) => {
+    const name = like[0].title(like.map(({ subject }) => subject));
+    cluster.events.unshift({ kind: 'fault', name, what, network: name, host: {}, at_us: cluster.now_us });
+  });
+  const vanished = [...before.values()].filter((it) => !now.has(it.key) && it.exists());
+  note(vanished.filter((it) => it.isOver()), 'over');
+  note([...now.values()].filter((it) => !before.has(it.key)), 'found');
+  const open = [...[...now.values()].map((it) => before.get(it.key) ?? it), ...vanished.filter((it) => !it.isOver())];
+  cluster.faults = new Map(open.map((it) => [it.key, it]));
 }
 
 function sentence(group) {
@@ -605,19 +756,26 @@ function withNames(event) {
   return { ...event, name: meant?.name ?? event.name, host: cluster.byId.get(event.host.id) ?? event.host };
 }
 
+// Docker sets a container's names and service in separate steps of its start and stop.
+function withoutStartSteps(events) {
+  const subjectOfEvent = (it) => `${it.host.id} ${it.network} ${it.name}`;
+  const starts = Map.groupBy(events.filter((it) => it.kind === 'endpoint' && ['attached', 'moved', 'detached'].includes(it.action)), subjectOfEvent);
+  return events.filter((it) => it.action !== 'changed' || !starts.get(subjectOfEvent(it))?.some((start) => Math.abs(start.at_us - it.at_us) < SAME_TIME_US));
+}
+
 function sentences(isWanted, most) {
   const [groups, placed] = [[], new Map()];
-  for (const event of cluster.events.map(withNames).filter(isWanted)) {
+  for (const event of withoutStartSteps(cluster.events).map(withNames).filter(isWanted)) {
     const says = phraseOf(event);
     const [it, subject] = [{ ...event, says, verb: says?.one }, `${event.kind} ${event.network} ${event.name}`];
     // An event never stands above a later one of its subject.
-    const isLike = ([first], place) => place >= (placed.get(subject) ?? 0) && ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < 120e6;
+    const isLike = ([first], place) => place >= (placed.get(subject) ?? 0) && ['kind', 'verb', 'network'].every((key) => first[key] === it[key]) && first.at_us - it.at_us < SAME_TIME_US;
     const like = groups.findIndex(isLike);
     if (it.verb) placed.set(subject, like < 0 ? groups.length : like);
     if (like >= 0) groups[like].push(it);
     else if (it.verb && groups.length < most) groups.push([it]);
   }
-  return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, 'No changes in the last 24 hours.');
+  return groups.length ? groups.map(sentence) : make('li', { class: 'faint' }, isNarrowed() ? 'No recent changes match the filter.' : 'No changes in the last 24 hours.');
 }
 
 function showEvents({ hosts, has }) {
@@ -626,7 +784,7 @@ function showEvents({ hosts, has }) {
     if (event.kind === 'service' && event.name === view.service) return true;
     const isThere = (!view.host || event.host.name === view.host) && (!view.network || [event.network, event.name].includes(view.network));
     const subject = view.container ?? view.service;
-    return isThere && (has(event.network, event.name) || (subject ? event.name === subject : matches(`${event.name} ${event.network} ${event.host.name}`)));
+    return isThere && (has(event.network, event.name) || (subject ? event.name === subject : includesWords(`${event.name} ${event.network} ${event.host.name}`)));
   };
   show('events', sentences((event) => !isNarrowed() || isAbout(event), MOST.events));
 }
@@ -662,12 +820,20 @@ function hostDetails(host) {
     faint('Run netdbctl doctor on that host to check its kernel, and to find out why a path is relayed.')];
 }
 
+function containerState(host, { fault, note }) {
+  if (host.is_shut_down) return said('its host is shut down', 'doubtful');
+  if (isDown(host)) return said('its host is down', 'bad');
+  if (host.lacks_daemon) return said('unknown, because netnode is not running on its host', 'doubtful');
+  if (isSilent(host)) return said('unknown, because its host sends no report', 'doubtful');
+  return said(fault ?? note ?? 'ready', fault ? 'bad' : note ? 'doubtful' : 'good');
+}
+
 function containerDetails({ host, endpoints }) {
   return [facts({ Host: link({ host: host.name }, {}, host.name) }), endpoints.map((it) => [
     make('h3', {}, dot(it.network), ` Network ${it.network}`),
     facts({
-      State: host.state === 'failed' ? said('its host is down', 'bad') : said(it.fault ?? it.note ?? 'ready', it.fault ? 'bad' : it.note ? 'doubtful' : 'good'),
-      Addresses: each(it.addresses), Ports: each(it.published.map(mappingText)),
+      State: containerState(host, it),
+      Addresses: each(it.addresses), Aliases: it.aliases?.join(', '), Ports: each(it.published.map(mappingText)),
       Service: it.service && [link({ service: it.service, network: it.network }, {}, it.service), !it.serves && said(' gets no requests', 'doubtful')],
     })])];
 }
@@ -707,7 +873,7 @@ function showDetails() {
 function showAll() {
   if (!cluster.byId) return;
   const narrowed = narrow();
-  byId('picture').className = view.host ? 'hosts-first' : '';
+  byId('picture').className = view.host || view.q ? 'hosts-first' : '';
   if (!document.body.classList.contains('stale')) showVerdict();
   showLegend();
   showDetails();
@@ -726,10 +892,21 @@ async function askForMore() {
   else if (view.network && !view.service && !view.container) more = { for: view.network, ...await get('/v1/ipam/usage') };
 }
 
-function showLost(...advice) {
+let updatedAt;
+function showStale(title, advice) {
   document.body.classList.add('stale');
-  headline('waiting', '?', 'The connection to netnode was lost');
-  show('problems', make('p', {}, advice));
+  headline('waiting', '?', title);
+  show('problems', make('p', {}, prose(advice)), updatedAt && faint(`The information below is from ${updatedAt.toLocaleString()}.`));
+}
+const showLost = (advice) => showStale(updatedAt ? 'The connection to netnode was lost' : 'There is no connection to netnode', advice);
+
+function showFailure({ name, message, status }) {
+  isRefused = status === 401;
+  if (isRefused) tabs.postMessage('');
+  if (isRefused && !secret) showStale('This link is incomplete', 'Open the whole link that `netdbctl dashboard` prints, including the secret after the #.');
+  else if (isRefused) showStale('This link has expired', 'Open the newest link from `netdbctl dashboard`.');
+  else if (name === 'Unreachable') showLost('netnode, `netdbctl dashboard` or your SSH tunnel has stopped. Start it again, and open the newest link.');
+  else showStale('The dashboard could not be updated', `${capital(message)}.`);
 }
 
 let timer;
@@ -739,16 +916,17 @@ async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return;
   isAsking = true;
-  timer = setTimeout(showLost, 8000, 'netnode is not responding. The information below may be out of date.');
+  timer = setTimeout(showLost, 8000, 'netnode is not responding.');
   try {
     learn(...await Promise.all([`/overview?after=${cluster.version}`, '/v1/networks', '/v1/services'].map(get)));
     clearTimeout(timer);
+    [updatedAt, isRefused] = [new Date(), false];
     noteFaults();
     document.body.classList.remove('stale');
     showAll();
     await askForMore().then(showDetails, () => {});
   } catch (error) {
-    showLost(`${capital(error.message)}. Open the newest link from `, make('code', {}, 'netdbctl dashboard'), ', and run that command again if it has ended.');
+    showFailure(error);
   }
   clearTimeout(timer);
   isAsking = false;
@@ -765,10 +943,10 @@ addEventListener('hashchange', ({ oldURL }) => {
   (byId('subject') ?? focusable(byId('picture')).find(({ href }) => href === oldURL))?.focus();
   return askForMore().then(showDetails, () => {});
 });
+// A new search covers the whole cluster, so it closes the details.
 byId('filter').addEventListener('input', ({ target }) => {
-  const { q, ...subject } = view;
-  view = { ...subject, q: target.value };
-  history.replaceState(null, '', linkTo(subject));
+  view = { q: target.value };
+  history.replaceState(null, '', linkTo({}));
   showAll();
 });
 addEventListener('click', ({ target }) => {
@@ -781,6 +959,5 @@ addEventListener('keydown', ({ key }) => {
 addEventListener('resize', showAll);
 document.addEventListener('visibilitychange', refresh);
 readView();
-if (!secret) tabs.postMessage('');
 byId('filter').value = view.q ?? '';
 refresh();

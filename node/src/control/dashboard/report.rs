@@ -31,6 +31,8 @@ const DISCARD_AFTER: Duration = Duration::from_secs(40);
 const TCP_TEST_TTL: Duration = Duration::from_secs(20);
 /// The limit on each list in a report: diagnostic findings, traffic flows and blocked hosts.
 const MAX_LISTED: usize = 64;
+/// The number of an endpoint's aliases that are reported, so that the endpoint fits into one response.
+const MAX_ALIASES: usize = 64;
 
 /// Describes the data that a dashboard already has from a host, so that the report can omit it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -67,6 +69,9 @@ pub(in crate::control) enum ReportPart {
 pub(in crate::control) struct EndpointSummary {
     id: String,
     name: String,
+    /// The other DNS names, which include the short ID of a Docker container.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    aliases: Vec<String>,
     /// The path of the network namespace. Endpoints with the same path belong to the same container.
     netns: String,
     network: String,
@@ -99,6 +104,7 @@ impl From<Endpoint> for EndpointSummary {
         Self {
             id: it.id,
             name: it.name,
+            aliases: it.aliases.into_iter().take(MAX_ALIASES).collect(),
             netns: it.netns,
             network: it.network_name.unwrap_or(it.network),
             addresses: it.addresses,

@@ -103,7 +103,7 @@ fn of_state(group: &[&Judged<'_>]) -> Option<PlacementProblem> {
     };
     let verb = |one: &'static str, many: &'static str| if is_one { one } else { many };
     let (is, has, does) = (verb("is", "are"), verb("has", "have"), verb("doesn't", "don't"));
-    let code = first.shown.exit_code.map(|it| format!(" with code {it}")).unwrap_or_default();
+    let code = first.shown.exit_code.map_or_default(|it| format!(" with code {it}"));
     let start = if first.placement.record.is_ordered { DEPLOY } else { "docker compose up -d" };
     let logs = "docker compose logs";
     let (predicate, command) = match state {
