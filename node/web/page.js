@@ -114,7 +114,7 @@ function copy(text, button) {
 
 // The cluster. `/overview` sends endpoints and events only where they have changed.
 
-const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], denials: [], problems: [], closed: [], diagnoses: {} };
+const cluster = { version: 0, skew: 0, hosts: [], endpoints: new Map(), events: [], networks: [], services: [], flows: [], policies: [], denials: [], problems: [], closed: [], diagnoses: {}, placed: [] };
 const hostOf = (id) => cluster.byId.get(id) ?? { id, name: id.slice(0, 8) };
 const colour = (network) => `c${Math.min(7, cluster.colours.get(network) ?? 7)}`;
 const dot = (network) => make('i', { class: `dot ${colour(network)}`, title: network });
@@ -128,6 +128,10 @@ const shownName = (text) => text.replace(/^[^:]+/, (name) => cluster.hostNames.g
 
 // A host without netnode counts as failed, but its containers still run.
 const isDown = (host) => host.is_shut_down || (host.state === 'failed' && !host.lacks_daemon);
+// The states of a placed service on one host
+const isFailing = ({ severity }) => severity === 'fault' || severity === 'shut_down';
+const isIdle = ({ state }) => state === 'finished' || state === 'disabled';
+const FILES = { behind: 'older files', different: 'different files' };
 // The tables in which `netdbctl compose` keeps its records
 const isBookkeeping = ({ kind, name }) => kind === 'table' && /^(compose-|service-decisions$)/.test(name);
 
@@ -163,7 +167,10 @@ function learn(overview, allNetworks, services) {
   const ofService = Map.groupBy(endpoints, (it) => `${it.network} ${it.service}`);
   cluster.blocked = new Set(cluster.problems.filter((it) => it.blocks).flatMap((it) => it.hosts));
   const isClosed = ({ name, host }) => cluster.closed.some((it) => it.host === host.id && it.what === name);
-  cluster.services = services.map((service) => {
+  const placedAs = Map.groupBy(cluster.placed, (it) => `${it.project}_${it.service}`.toLowerCase());
+  // A job, a service in host mode and a service after `down` exist only in the placement.
+  const onlyPlaced = [...new Set(placedAs.keys()).difference(new Set(services.map(({ name }) => name)))].map((name) => ({ name, vips: [], ports: [], state: {} }));
+  cluster.services = [...services, ...onlyPlaced].map((service) => {
     const known = ofService.get(`${service.network_name} ${service.name}`) ?? [];
     // The last report of a host that was shut down is out of date, and the tables count its backends until it has failed.
     const reported = known.filter(({ host }) => !host.is_shut_down);
@@ -181,14 +188,18 @@ function learn(overview, allNetworks, services) {
     };
     const backends = reported.map((it) => ({ ...it, trouble: troubleOf(it) })).sort((one, other) => Boolean(other.trouble) - Boolean(one.trouble) || byName(one, other));
     const blocked = backends.filter((it) => it.serves && it.trouble && it.host.state !== 'failed').length;
-    return { ...service, reported: backends, all, ready, blocked, terms: serviceTerms(service) };
+    const placed = placedAs.get(service.name) ?? [];
+    // The placement explains why no backend is ready, unless the service runs.
+    const isExplained = !ready && placed.length > 0 && (!service.network_name || placed.every((it) => isFailing(it) || isIdle(it)));
+    return { ...service, reported: backends, all, ready, blocked, placed, isExplained, terms: serviceTerms(service, placed) };
   }).sort(byName);
   const boxes = new Map(cluster.hosts.flatMap((host) => host.containers.flatMap(boxesOf)));
   const boxOf = (network, name) => boxes.get(`${network} ${name}`) ?? `${network} ${shownName(name)}`;
-  // Addresses and domain names share one box.
+  // Addresses and domain names share one box. Denied destinations are kept apart from the clients of published ports.
   const endOf = (network, name) => (boxes.has(`${network} ${name}`) || cluster.hostNames.has(name) ? name : 'elsewhere');
-  const denied = cluster.denials.map(({ network, client, server }) =>
-    ({ network, from: endOf(network, client), to: endOf(network, server), bytes_per_s: 0, opened_per_1000_s: 0, isDenied: true }));
+  const denied = cluster.denials.map(({ network, direction, client, server }) => ({
+    network, from: endOf(network, client), to: direction === 'egress' ? 'outside world' : endOf(network, server), bytes_per_s: 0, opened_per_1000_s: 0, isDenied: true,
+  }));
   cluster.flows = [...cluster.flows.filter(({ network }) => !isInternal(network)), ...denied].map((flow) => ({ ...flow, ends: [flow.from, flow.to], from: boxOf(flow.network, flow.from), to: boxOf(flow.network, flow.to) }));
 }
 
@@ -219,7 +230,8 @@ const bareAddress = (text) => text.replace(/\/\d+$/, '').replace(/^(?:\[(.*)\]|(
 const isDockerId = (alias) => /^[0-9a-f]{12}$/.test(alias);
 const aliasesOf = (service) => service.labels?.['netnode.aliases']?.split(',') ?? [];
 const rangeOf = ({ published, count: ports, protocol }) => [published, published + (ports ?? 1) - 1, protocol];
-const serviceTerms = (it) => termsOf({ names: [it.network_name, it.name, ...aliasesOf(it)], addresses: it.vips, ports: it.ports.map(rangeOf) });
+const serviceTerms = (it, placed) =>
+  termsOf({ names: [it.network_name, it.name, ...aliasesOf(it), ...placed.map(({ host }) => host)], addresses: it.vips, ports: it.ports.map(rangeOf) });
 const hostTerms = ({ name, address }) => termsOf({ names: [name], addresses: [address] });
 
 function containerTerms(host, endpoints, serviceOf) {
@@ -258,7 +270,8 @@ function narrow() {
   const endpoints = isNarrowed() ? hosts.flatMap((host) => host.containers.flatMap((it) => it.endpoints.filter(isOn))) : [];
   const names = new Set(endpoints.flatMap((it) => [`${it.network} ${it.name}`, `${it.network} ${it.service}`]));
   const has = (network, name) => !isNarrowed() || names.has(`${network} ${name}`);
-  const isNamed = ({ network_name: network, name, terms }) => !view.host && isOn({ network, service: name }) && isFound(terms);
+  const isPlacedHere = (it) => !view.container && hostOf(it.host_id).name === view.host;
+  const isNamed = ({ network_name: network, name, terms, placed }) => (!view.host || placed.some(isPlacedHere)) && isOn({ network, service: name }) && isFound(terms);
   // An end of a denied connection may be an address, a domain name or a container that has exited.
   const namesDenial = ({ network, client, server, port }) => !view.host && !view.service && isOn({ network })
     && isFound(termsOf({ names: [network, shownName(client), shownName(server), port], addresses: [client, server] }));
@@ -300,6 +313,8 @@ const namesOf = (ids) => ids.map((id) => hostOf(id).name).sort(collator.compare)
 const isSilent = (host) => !host.is_shut_down && !host.lacks_daemon && (host.is_silent || host.state === 'suspect' || host.state === 'restarting');
 
 function titled(problem) {
+  // Problems of placed services come with a title.
+  if (problem.title) return { ...problem, isEffect: problem.is_effect };
   const names = namesOf(problem.hosts);
   const hosts = !names.length ? 'another host' : names.length > 3 ? count(names.length, 'host') : `${names.length > 1 ? 'hosts' : 'host'} ${listed(names)}`;
   const isOutage = problem.cause === 'down';
@@ -316,8 +331,12 @@ const hasReport = (host) => host.state === 'alive' && !host.is_silent;
 // The faults that the page finds itself. Each has its subjects, their title, and a test for whether a subject has recovered.
 const OWN_FAULTS = {
   stopped: { all: () => cluster.hosts, has: (it) => it.lacks_daemon, isOver: hasReport, title: titleOf('netnode is not running on', 'host') },
-  unserved: { all: () => cluster.services, has: (it) => it.all && !it.ready, isOver: (it) => it.ready > 0, title: titleOf('No backend is ready for', 'service') },
+  unserved: { all: () => cluster.services, has: (it) => it.all && !it.ready && !it.isExplained, isOver: (it) => it.ready > 0, title: titleOf('No backend is ready for', 'service') },
   clashing: { all: () => cluster.services, has: (it) => it.state.state === 'conflict', isOver: () => true, title: titleOf('A conflict affects', 'service') },
+  placed: {
+    all: () => cluster.placed.map((it) => ({ ...it, id: `${it.project} ${it.service} ${it.host_id}`, name: `${it.service} on ${it.host}` })),
+    has: isFailing, isOver: (it) => it.severity === 'ok', title: (all) => `${titleOf('', 'service')(all).trim()} ${all.length > 1 ? 'don’t' : 'doesn’t'} work`,
+  },
 };
 
 function problems() {
@@ -329,9 +348,9 @@ function problems() {
   const isEffect = unserved.every(({ reported }) => reported.length && reported.every(({ host }) => isDown(host)));
   add(unserved, OWN_FAULTS.unserved.title, { is_fault: true, isEffect, ...(isEffect ? { lines: [{ what: 'all backends are on hosts that are down' }] } : { commands }) });
   add(clashing, OWN_FAULTS.clashing.title, { is_fault: true, commands, lines: clashing.slice(0, 3).map(({ state }) => ({ what: state.why })) });
-  add(cluster.services.filter((it) => !it.all), titleOf('There is no backend for', 'service'), { commands });
+  add(cluster.services.filter((it) => !it.all && !it.isExplained), titleOf('There is no backend for', 'service'), { commands });
   const clients = [...new Set(cluster.denials.map(({ client }) => shownName(client)))].map((name) => ({ name }));
-  add(clients, titleOf('Policies deny connections from', 'client'), { lines: [{ what: 'see “Denied traffic” below for the next steps' }] });
+  add(clients, titleOf('Policies have denied connections from', 'client'), { lines: [{ what: 'see “Denied traffic” below for the next steps' }] });
   add(cluster.hosts.filter(isSilent), titleOf('No report from', 'host'), { lines: [{ what: 'netnode on that host is stopped or is unreachable from this host' }] });
   return all;
 }
@@ -354,10 +373,12 @@ function showVerdict() {
   const all = problems();
   const [faults, warnings] = [all.filter((it) => it.is_fault), all.filter((it) => !it.is_fault)];
   const isUnsure = cluster.hosts.some(isSilent);
+  const off = cluster.hosts.filter((host) => host.is_shut_down).map(({ name }) => name);
   const others = faults.slice(1).filter((it) => !it.isEffect).length;
   if (faults.length) headline('bad', '✕', faults[0].title + (others ? `, and ${count(others, 'more problem')}` : ''));
   else if (isUnsure) headline('doubtful', '?', warnings.at(-1).title);
   else if (cluster.is_examining) headline('waiting', '…', 'Checking the hosts');
+  else if (off.length) headline('good', '✓', `All is well; ${off.length > 3 ? '' : off.length > 1 ? 'hosts ' : 'host '}${listed(off, 'host')} ${off.length > 1 ? 'are' : 'is'} shut down`);
   else headline('good', '✓', 'All is well');
   const figures = [[cluster.hosts.length, 'host'], [sum(cluster.hosts, (host) => host.containers.length), 'container'], [cluster.services.length, 'service']];
   const isOpen = byId('problems').querySelector('details')?.open;
@@ -413,13 +434,15 @@ function layersOf(names, edges) {
   return layers;
 }
 
-function readiness({ all, ready, blocked, state }) {
+function readiness({ all, ready, blocked, state, placed, isExplained }) {
   if (state.state === 'conflict') return 'in conflict';
+  if (isExplained) return (placed.find(isFailing) ?? placed[0]).status;
   return blocked ? `${blocked} of ${all} unreachable` : all ? `${ready}/${all} ready` : 'no backends';
 }
-function toneOf({ all, ready, blocked, state }) {
+function toneOf({ all, ready, blocked, state, placed, isExplained }) {
+  if (isExplained) return placed.some(isFailing) ? 'bad' : '';
   if (blocked || (all && !ready)) return 'bad';
-  return !all || ready < 0.9 * all || state.state === 'conflict' ? 'doubtful' : '';
+  return !all || ready < 0.9 * all || placed.some(isFailing) || state.state === 'conflict' ? 'doubtful' : '';
 }
 
 function talker(box, boxes) {
@@ -536,11 +559,13 @@ function denialSteps(denial) {
   const withPort = (peer) => (hasPort ? `${peer.includes(':') ? `[${peer}]` : peer}:${port.replace('/tcp', '')}` : peer);
   const why = !isAddress(client) && commandLine('netdbctl why', client, withPort(server));
   const policies = cluster.policies.filter((it) => isRuleFor(denial, it));
+  const rule = withPort(isInbound ? client : server);
+  if (policies.some(({ rules }) => rules.map(shownName).includes(rule))) return [faint('This connection has a rule now.'), commandBlock('To check it:', why)];
   // A rule without a port would allow every port, and a first rule would deny all other connections.
   const isExact = hasPort && policies.length > 0 && ![client, server].some((it) => RULE_KEYWORDS.includes(it.toLowerCase()));
   const allow = isExact && commandLine(`netdbctl policy ${isInbound ? 'allow' : 'egress'}`, network, client, withPort(server));
   const label = allow && policies.some(({ origin }) => origin === 'label')
-    && make('p', {}, 'Or add ', make('code', {}, withPort(isInbound ? client : server)), ' to the label ', make('code', {}, `netnode.${direction}`), ` of ${shownName(restrictedEnd(denial))}.`);
+    && make('p', {}, 'Or add ', make('code', {}, rule), ' to the label ', make('code', {}, `netnode.${direction}`), ` of ${shownName(restrictedEnd(denial))}.`);
   return why || allow ? [commandBlock('To explain it:', why), commandBlock('To allow it:', allow), label] : commandBlock('For details:', 'netdbctl policy denied');
 }
 
@@ -574,15 +599,27 @@ function backendPill({ name, host, network, trouble }) {
     make('span', {}, name), make('small', {}, [host.name, trouble || (host.lacks_daemon && 'without netnode')].filter(Boolean).join(', ')));
 }
 
+const placedText = ({ status, files }) => [status, FILES[files]].filter(Boolean).join(', ');
+
+function placedPill(it) {
+  const { name } = hostOf(it.host_id);
+  return link({ host: name }, { class: `pill ${isFailing(it) ? 'bad' : FILES[it.files] ? 'doubtful' : ''}` }, make('span', {}, `placed on ${it.host}`), make('small', {}, placedText(it)));
+}
+
 function serviceRow(service) {
   const { name, network_name: network, reported } = service;
+  const subject = { service: name, ...(network && { network }) };
+  // A backend already shows that the service runs on its host.
+  const placed = service.placed.filter((it) => isFailing(it) || FILES[it.files] || !reported.some(({ host }) => host.id === it.host_id))
+    .sort((one, other) => isFailing(other) - isFailing(one));
   const ports = portsOf(service);
   return make('tr', {},
-    make('td', {}, dot(network), ' ', link({ service: name, network }, { title: `network ${network}` }, name)),
+    make('td', {}, dot(network), ' ', link(subject, { title: network && `network ${network}` }, name)),
     make('td', {}, ports.length ? each(ports.slice(0, MOST.backends)) : '–', ports.length > MOST.backends && faint(`and ${ports.length - MOST.backends} more`)),
     make('td', {}, said(readiness(service), toneOf(service) || 'good')),
     make('td', {}, make('div', { class: 'row' }, reported.slice(0, MOST.backends).map(backendPill),
-      reported.length > MOST.backends && link({ service: name, network }, { class: 'faint' }, `and ${reported.length - MOST.backends} more`))));
+      reported.length > MOST.backends && link(subject, { class: 'faint' }, `and ${reported.length - MOST.backends} more`),
+      placed.slice(0, MOST.backends).map(placedPill))));
 }
 
 function showServices({ services }) {
@@ -598,12 +635,16 @@ function showServices({ services }) {
 // What runs where: cards for a few hosts and for those in trouble, tiles for many
 
 function trouble(host) {
-  const problem = cluster.problems.find((it) => it.is_fault && it.hosts.includes(host.id));
+  const problem = cluster.problems.find((it) => it.is_fault && !it.title && it.hosts.includes(host.id));
   if (problem) return ['bad', CAUSES[problem.cause]?.[1] ?? 'trouble'];
   if (host.lacks_daemon) return ['bad', 'netnode is not running'];
   if (host.is_shut_down) return ['doubtful', 'shut down'];
   if (host.state !== 'alive') return ['doubtful', { suspect: 'not responding', restarting: 'netnode is stopped' }[host.state] ?? host.state];
-  return host.is_silent ? ['doubtful', 'no report'] : [];
+  if (host.is_silent) return ['doubtful', 'no report'];
+  const placed = cluster.placed.filter((it) => it.host_id === host.id);
+  const [failing, outdated] = [placed.filter(isFailing), placed.find(({ files }) => FILES[files])];
+  if (failing.length) return ['bad', `${listed(failing.map(({ service }) => service), 'service')} not working`];
+  return outdated ? ['doubtful', `${FILES[outdated.files]} of ${outdated.project}`] : [];
 }
 
 // The network tells apart containers with one name on one host.
@@ -704,7 +745,7 @@ const PATH_CAUSES = ['blocked', 'mtu', 'checksums', 'wireguard'];
 // Returns one entry for each fault and subject. `isOver` needs evidence of a recovery, because a fault also vanishes when its
 // host stops reporting. `exists` is false once the subject has been removed.
 function currentFaults() {
-  const diagnosed = cluster.problems.filter((it) => it.is_fault && it.cause !== 'down').flatMap(({ cause, hosts }) => {
+  const diagnosed = cluster.problems.filter((it) => it.is_fault && it.cause !== 'down' && !it.title).flatMap(({ cause, hosts }) => {
     const title = (ids) => titled({ cause, is_fault: true, hosts: ids.filter(Boolean) }).title;
     const running = cluster.hosts.filter((host) => host.state !== 'failed' && !host.is_shut_down).map(({ id }) => id);
     // Other hosts may report a fault without knowing its host.
@@ -839,11 +880,13 @@ function containerDetails({ host, endpoints }) {
 }
 
 function serviceDetails(it) {
-  return facts({
+  const own = cluster.problems.filter(({ services }) => services?.includes(it.name));
+  return [facts({
     State: it.state.why ? said(it.state.why, 'bad') : said(readiness(it), toneOf(it) || 'good'),
-    Network: link({ network: it.network_name }, {}, it.network_name), Address: each(it.vips), Ports: each(portsOf(it)),
+    Network: it.network_name && link({ network: it.network_name }, {}, it.network_name), Address: each(it.vips), Ports: each(portsOf(it)),
+    'Placed on': each(it.placed.map((on) => [link({ host: hostOf(on.host_id).name }, {}, on.host), `: ${placedText(on)}`])),
     Notes: each([...it.degraded ?? [], ...it.notes ?? []]),
-  });
+  }), own.map((problem) => problemBlock(problem, true))];
 }
 
 function networkDetails(it) {

@@ -96,6 +96,11 @@ impl Browser {
         assert!(answer.get("error").is_none(), "{command}: {answer}");
     }
 
+    /// Returns to the first tab after the page has opened another.
+    pub(crate) fn bring_to_front(&self) {
+        self.devtools("Page.bringToFront", &json!({}));
+    }
+
     /// Registers a script that runs in every page opened afterwards, before the page's own scripts.
     pub(crate) fn prepare(&self, script: &str) {
         self.devtools("Page.addScriptToEvaluateOnNewDocument", &json!({ "source": script }));

@@ -1,5 +1,5 @@
 // Stands in for the host behind the page. Host nas has `host_access`, a keep-alive connection and a port that Docker
-// publishes. Host laptop was shut down after its last report.
+// publishes. Host laptop was shut down after its last report. A test may change `window.answers`.
 (() => {
   const endpoint = (name, rest) => ({ id: name, name, netns: name, network: 'shop', addresses: [], published: [], ...rest });
   const backend = (service, ...published) => endpoint(`${service}-1`, { service, serves: true, published });
@@ -16,5 +16,9 @@
     '/v1/services': [['proxy', 1], ['web', 1], ['job', 0]]
       .map(([name, all]) => ({ name, network_name: 'shop', vips: [], ports: [], state: { state: 'ready' }, backends: { all, ready: all } })),
   };
-  window.fetch = async (path) => Response.json(answers[path.split('?')[0]]);
+  Object.assign(window, { answers, rounds: 0 });
+  window.fetch = async (path) => {
+    if (path.startsWith('/overview')) window.rounds += 1;
+    return Response.json(answers[path.split('?')[0]] ?? []);
+  };
 })();

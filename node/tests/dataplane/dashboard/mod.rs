@@ -1,5 +1,7 @@
 //! Tests the dashboard in a real browser, against both real hosts and a mocked large cluster.
 
+mod mocked;
+
 use std::{
     fs,
     io::{self, BufRead, BufReader, Read, Write},
@@ -154,7 +156,8 @@ fn dashboard_shows_containers_traffic_and_faults() {
     assert_eq!(browser.run("return document.querySelectorAll('.host').length"), 2);
     assert!(!daemons[0].log().contains(&secret));
     drop(opened);
-    shows(&browser, &["The connection to netnode was lost"]);
+    shows(&browser, &["The connection to netnode was lost", "The information below is from"]);
+    assert!(!browser.text().contains("Failed to fetch"));
     let after = "dispatchEvent(new Event('resize')); return document.title";
     assert!(browser.run(after).to_string().contains("connection to netnode was lost"));
 }
@@ -189,7 +192,24 @@ fn the_dashboard_lists_services_and_hides_netnodes_internal_networks() {
     assert!(["ingress", "gwbridge", "node-"].iter().all(|it| !text.contains(it)), "{text}");
     browser.screen((1280, 700), LIGHT);
     browser.picture("closed");
+    expired_link(&browser, &opened.url);
     home_cluster(&browser, &opened.url);
+    mocked::check_all(&browser);
+}
+
+/// A tab without a valid secret says so, and takes the secret from a tab that opens the new link.
+fn expired_link(browser: &Browser, link: &str) {
+    let (page, _) = link.split_once('#').unwrap();
+    browser.run("sessionStorage.clear()");
+    browser.open(page);
+    shows(browser, &["This link is incomplete"]);
+    browser.open(&format!("{page}#{}", "0".repeat(32)));
+    shows(browser, &["This link has expired"]);
+    browser.run(&format!("window.open({}, 'other')", json!(link)));
+    // The user returns to the first tab.
+    browser.bring_to_front();
+    shows(browser, &["1 host · 1 container"]);
+    browser.run("window.open('', 'other').close()");
 }
 
 /// Checks host access, a keep-alive connection, Docker's ports and a host that was shut down.
@@ -197,7 +217,15 @@ fn home_cluster(browser: &Browser, link: &str) {
     browser.prepare(include_str!("home.js"));
     browser.open("about:blank");
     browser.open(link);
-    shows(browser, &["All is well", "2 hosts · 3 containers", "@nas", "443 → 8443/tcp"]);
+    shows(
+        browser,
+        &[
+            "All is well; host laptop is shut down",
+            "2 hosts · 3 containers",
+            "@nas",
+            "443 → 8443/tcp",
+        ],
+    );
     let spoken = browser.run("return document.querySelector('.graph svg').ariaLabel").to_string();
     assert!(spoken.contains("@nas to web") && spoken.contains("web and proxy"), "{spoken}");
     assert_eq!(browser.run("return document.querySelectorAll('.graph polygon').length"), 1);
@@ -222,7 +250,7 @@ fn two_stacks(lab: &Lab, daemon: &Daemon, browser: &Browser) {
 fn details(browser: &Browser, link: &str) {
     let containers = || {
         browser
-            .run("return [...document.querySelectorAll('#hosts .pill')].map((it) => it.innerText)")
+            .run("return [...document.querySelectorAll('#hosts .pill > span')].map((it) => it.innerText)")
     };
     browser.click("n1");
     shows(browser, &["Host n1", "Paths to other hosts", "n2\tdirect"]);
@@ -398,10 +426,25 @@ fn denied_traffic(lab: &Lab, daemon: &Daemon, browser: &Browser) {
             .unwrap_err();
         let spoken = browser.run("return document.querySelector('.graph svg')?.ariaLabel");
         let has = |arrow| spoken.to_string().contains(arrow);
-        has("client to job: denied") && has("job to elsewhere: denied")
+        has("client to job: denied") && has("job to outside world: denied")
     });
     shows(browser, &["client\tjob\t5432/tcp"]);
     browser.picture("denied");
+    shows(
+        browser,
+        &["netdbctl why client job:5432", "netdbctl policy egress jobs job 192.0.2.1:80"],
+    );
+    let allow = "policy allow jobs client job:5432";
+    shows(browser, &[allow, "Or add client:5432 to the label netnode.allow of job."]);
+    let _listener = inside(&job, || TcpListener::bind(server).unwrap());
+    run(allow);
+    until("the suggested command allows the connection", || {
+        inside(&client, || TcpStream::connect_timeout(&server, Duration::from_millis(200))).is_ok()
+    });
+    shows(
+        browser,
+        &["Network jobs: added policy rules for job", "This connection has a rule now."],
+    );
     run("endpoint detach client");
     run("endpoint detach job");
     shows(browser, &["7 containers"]);
@@ -417,13 +460,33 @@ fn the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_
     daemons[0].attach("web", "job", &job);
     let server = SocketAddr::new(addresses(&daemons[1].attach("web", "db", &db))[0], 80);
     crate::talk::serve(&db, "0.0.0.0:80");
+    let ports = vec!["8080:80".parse().unwrap()];
+    let service = CreateService {
+        name: "api".into(),
+        network: "web".into(),
+        ports,
+        ..CreateService::default()
+    };
+    daemons[0].ask(daemons[0].client.create_service(&service)).unwrap();
+    let api = lab.namespace("api-1");
+    crate::talk::serve(&api, "0.0.0.0:80");
+    daemons[1].ask(daemons[1].client.attach_endpoint(&serving("web", "api-1", &api))).unwrap();
+    let published = SocketAddr::new(lab.hosts[0].v4.parse().unwrap(), 8080);
     let opened = daemons[0].ask(daemons[0].client.open_dashboard(0)).unwrap();
     browser.open(&opened.url);
+    let connect =
+        |from, to| inside(from, || TcpStream::connect_timeout(&to, Duration::from_millis(200)));
     let arrow = || {
-        drop(inside(&job, || TcpStream::connect_timeout(&server, Duration::from_millis(200))));
+        drop(connect(&job, server));
         browser.run("return document.querySelector('.graph svg')?.ariaLabel").to_string()
     };
-    until("the arrow has a rate", || arrow().contains("B/s"));
+    until("the routing mesh's clients have an arrow to their service", || {
+        drop(connect(&lab.hosts[0].namespace, published));
+        let spoken = arrow();
+        assert!(!spoken.contains("node-"), "{spoken}");
+        spoken.contains("elsewhere to api") && spoken.contains("job to db")
+    });
+    browser.picture("published");
     crate::lab::in_shell(
         &lab.hosts[1].namespace,
         &crate::outcomes::chain("input", "udp dport 4789 drop"),
@@ -436,10 +499,15 @@ fn the_dashboard_traffic_graph_flags_a_blocked_tunnel_but_not_a_cleanly_stopped_
     for daemon in &daemons {
         daemon.ask(daemon.client.doctor()).unwrap();
     }
+    shows(&browser, &["All is well"]);
     daemons[1].stop();
     shows(&browser, &["netnode is not running on n1", "systemctl restart netnode"]);
+    // For the 15 seconds before that fault, only netnode's probes have left the container.
+    let flows = daemons[0].ask(daemons[0].client.flows()).unwrap().flows;
+    assert!(flows.iter().all(|it| it.to != "api"), "{flows:?}");
+    shows(&browser, &["n1, without netnode"]);
     lab.set_connected(1, false);
-    shows(&browser, &["All is well", "shut down"]);
+    shows(&browser, &["All is well; host n1 is shut down"]);
 }
 
 #[test]
