@@ -32,9 +32,19 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 /// Commands that need WireGuard: the data plane's tests run them in a virtual machine.
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
-/// Commands that need Docker: the modules `vendor_networks` and `placement` of the engine tests run them.
-const COMPOSE: [&str; 5] =
-    ["compose", "compose allow-copies", "compose place", "compose promote", "compose undo"];
+/// Commands that need Docker: the modules `vendor_networks`, `placement` and `deploy` of the engine tests run them.
+const COMPOSE: [&str; 10] = [
+    "compose",
+    "compose agent",
+    "compose allow-copies",
+    "compose exec",
+    "compose logs",
+    "compose place",
+    "compose promote",
+    "compose ps",
+    "compose undo",
+    "compose up",
+];
 
 /// Commands that need a state directory from another machine: the data plane's test `wireguard::cloned` runs them.
 const COPIED_STATE: [&str; 2] = ["node confirm clone", "node confirm restored"];

@@ -23,7 +23,7 @@ const FILE: &str = r#"services:
   worker: { image: bb, command: sh -c 'exit 3', restart: always, profiles: [worker] }
 "#;
 const RUNNING: &str = "running; running (healthy); finished; running, 2 containers";
-const DISABLED: &str = "no container (has a profile)";
+const DISABLED: &str = "no container (optional)";
 
 #[tokio::test]
 async fn a_host_reports_the_services_that_do_not_run_on_another_host() {
@@ -54,12 +54,12 @@ async fn a_host_reports_the_services_that_do_not_run_on_another_host() {
 
     engines.cluster.nodes[1].terminate().await.unwrap();
     run(&engines.machines[1], "ip link set eth0 down").await;
-    let note = format!(
+    let expected = format!(
         "note container: services db and metrics of project shop don't run, because host {name} was shut down. \
          Start host {name}"
     );
     let doctor = r#"said=$(netdbctl doctor) && echo "$said" | grep 'project shop'"#;
-    wait_output(&engines.machines[0], "shop", doctor, &note).await;
+    wait_output(&engines.machines[0], "shop", doctor, &expected).await;
 }
 
 async fn wait_states(node: &Node, expected: &str) {

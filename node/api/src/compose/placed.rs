@@ -249,7 +249,7 @@ fn status(of: &PlacedService, silence: Option<HostSilence>, lacks_docker: bool) 
         RunState::Exited => with_code("exited"),
         RunState::Restarting => with_code("restarting"),
         RunState::NoContainer => return "no container".to_owned(),
-        RunState::Disabled => return "no container (has a profile)".to_owned(),
+        RunState::Disabled => return "no container (optional)".to_owned(),
         RunState::HostShutDown => return "host shut down".to_owned(),
         RunState::HostDown => return "host down".to_owned(),
         RunState::Unknown => {

@@ -37,6 +37,7 @@ pub(crate) struct Files {
 }
 
 #[derive(Clone, Debug, Default, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(crate) struct PlaceServices {
     /// All services that run on this host (default: the current ones)
     #[arg(value_name = "SERVICE")]
@@ -83,9 +84,12 @@ pub(crate) enum ComposeCommand {
     Exec(Exec),
     #[command(flatten)]
     Change(ComposeChange),
-    /// Serve the requests of another netdbctl
-    #[command(hide = true)]
-    Agent { request: Option<String> },
+    /// Answer the requests that another host's netdbctl sends over SSH
+    #[command(after_help = crate::help::compose::AGENT)]
+    Agent {
+        /// An encoded `exec` request, instead of requests on standard input
+        request: Option<String>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -61,9 +61,11 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         Some(ComposeCommand::Up(up)) => deploy::up::run((&options, up), (client, &cluster), io),
         Some(ComposeCommand::Ps) => ps::run(&project()?, &cluster.projects, options.json, io),
         Some(ComposeCommand::Logs(logs)) => {
-            deploy::logs::run((&project()?, logs), (client, &cluster), io)
+            deploy::logs::run((&project()?, logs, options.json), (client, &cluster), io)
         }
-        Some(ComposeCommand::Exec(_)) if options.dry_run => project().map(drop),
+        Some(ComposeCommand::Exec(_)) if options.dry_run || options.json => {
+            Err(Failure::Usage("`exec` has neither a dry run nor JSON output".into()))
+        }
         Some(ComposeCommand::Exec(exec)) => {
             deploy::exec::run((&project()?, exec), (client, &cluster), io)
         }

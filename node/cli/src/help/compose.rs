@@ -60,6 +60,14 @@ Examples:
   netdbctl compose exec database psql
   netdbctl compose exec database pg_dump shop";
 
+pub(crate) const AGENT: &str = "\
+`up`, `place --host`, `logs` and `exec` start this command on other hosts. Run
+it yourself only to test a login: it prints the host's ID if the user has the
+required privileges. Its messages may change with any release.
+
+Examples:
+  ssh -n beta netdbctl compose agent";
+
 pub(crate) const UNDO: &str = "\
 Stop the project's containers first. The last host also removes the networks
 from the cluster, with their services.

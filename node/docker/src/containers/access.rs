@@ -9,9 +9,14 @@ use netnode_api::{
     endpoints::{ChangeEndpoint, Endpoint},
     policies::EndpointPolicy,
 };
+use tokio::time::timeout;
 
 use crate::{
-    containers::{deploy_labels::DeployLabels, exposure, joining::Joining},
+    containers::{
+        deploy_labels::DeployLabels,
+        exposure,
+        joining::{Joining, LOOKUP_TIMEOUT},
+    },
     engine::{ApiState, Container, ContainerSummary, ListedPort},
     env::Env,
     error::{Result, ignore_not_found},

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// How long `Join` waits for the labels. Docker abandons the request after 30 s.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of asking Docker's API about a joining endpoint. The steps of one `Join` share it.
 pub(crate) struct Joining {

@@ -57,8 +57,8 @@ impl PublishedCounters {
                 .filter(|it| it.ports == ports && it.counter.is_in(&namespace));
             // A container may exit at any time. After a failure, the next call starts a new counter.
             let start = || {
-                let counter = FlowCounter::start_published(&namespace, &ports).ok()?;
-                Some(ContainerCounter { counter, ports, before: Counts::new() })
+                let fresh = FlowCounter::start_published(&namespace, &ports).ok()?;
+                Some(ContainerCounter { counter: fresh, ports, before: Counts::new() })
             };
             let Some(mut own) = kept.or_else(start) else { continue };
             let Ok(counts) = read_increase(&mut own.counter, &mut own.before) else { continue };

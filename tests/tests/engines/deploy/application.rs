@@ -103,7 +103,7 @@ async fn a_real_application_survives_an_edit_a_failed_migration_and_a_host_that_
     engines.cluster.wait_whole().await.unwrap();
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     wait_output(b, &project, "netdbctl compose ps 2>&- | grep ^app | cut -f4", "behind").await;
-    refused(b, UP, &["host a has a version of miniflux.env that this host has never had"]).await;
+    refused(b, UP, &["host a has a newer version of miniflux.env"]).await;
     assert!(run(a, UP).await.contains("b: app was recreated"));
     answers(a).await;
     assert_eq!(starts(a).await, database);

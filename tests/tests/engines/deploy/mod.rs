@@ -132,6 +132,11 @@ async fn deploy(a: &Machine, b: &Machine) {
                   current migrate b finished current";
     wait_output(a, &format!("{HOME}/shop"), "netdbctl compose ps | xargs", listed).await;
 
+    let json = "netdbctl compose logs --json --tail 1 migrate && netdbctl compose ps --json";
+    let printed = run(a, json).await;
+    assert!(printed.starts_with(r#"{"host":"b","line":"migrate-1  | rows"}"#));
+    assert!(printed.contains(r#""state":"healthy""#));
+
     let before = [starts(a).await, starts(b).await];
     for host in [a, b] {
         run(host, "docker compose up -d").await;
@@ -197,6 +202,13 @@ async fn check_conflicts(a: &Machine, b: &Machine) {
     run(a, "sed -i '/# edit/d' compose.yml").await;
     run(b, &format!("{UP} backup")).await;
     assert_eq!(run(a, "cat site/index.html").await, "theirs");
+    // The first file arrives, and the second doesn't fit.
+    run(b, "mkdir site/small; mount -t tmpfs -o size=4k tmpfs site/small").await;
+    let edit =
+        "echo ours >site/index.html; mkdir site/small; head -c 9000 /dev/zero >site/small/it";
+    refused(a, &format!("{edit}; {UP} backup"), &["No space left on device"]).await;
+    run(a, &format!("rm site/small/it; echo again >site/index.html; {UP} backup")).await;
+    assert_eq!(run(b, "cat site/index.html").await, "again");
     refused(a, &format!("MIGRATION=1 {UP}"), &["gets MIGRATION from this shell"]).await;
 }
 

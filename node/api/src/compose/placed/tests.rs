@@ -62,7 +62,7 @@ fn each_state_has_its_status_and_its_problem() {
         ("db", &[Starting], "running (starting)", Severity::Ok, ""),
         ("db", &[Finished], "finished", Severity::Ok, ""),
         ("job", &[], "no container", Severity::Ok, ""),
-        ("tool", &[], "no container (has a profile)", Severity::Ok, ""),
+        ("tool", &[], "no container (optional)", Severity::Ok, ""),
         ("tool", &[Stopped], "stopped", Severity::Note, "Service tool is stopped"),
         ("db", &[Paused], "paused", Severity::Note, "Service db is paused"),
         ("db", &[], "no container", Severity::Fault, "Service db has no container"),

@@ -141,6 +141,12 @@ impl<'a> Sources<'a> {
         &self.directory
     }
 
+    /// The names under which Compose looks for the project's own files, if the user hasn't selected any.
+    pub(super) fn default_names(&self) -> impl Iterator<Item = &'static str> {
+        let names = BASE_FILES.into_iter().chain(OVERRIDE_FILES).filter(|it| *it != DEFAULT_TARGET);
+        names.filter(|_| self.selection == Selection::DefaultNames)
+    }
+
     /// The project's own files, in the order in which Compose merges them.
     pub(super) fn inputs(&self) -> &[PathBuf] {
         &self.inputs

@@ -31,7 +31,10 @@ use crate::{
     tables,
 };
 
-const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after an update is this multiple of its duration, within limits, so that a burst of events costs little.
+const PAUSE_FACTOR: u32 = 10;
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The interval between updates while a state can end without an event, and while nothing is expected to change. The
 /// latter repairs a row that was restored from a backup.
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);
@@ -99,10 +102,11 @@ impl Activity {
             let (mut writer, mut interval) = (Writer::default(), Duration::MAX);
             loop {
                 let _ = timeout(interval, self.changed.notified()).await;
+                let began = Instant::now();
                 let updated = writer.update(env, self).await;
                 record_attempt("publish the states of placed services", updated.as_ref().err());
                 interval = updated.unwrap_or(BUSY_INTERVAL);
-                sleep(MIN_INTERVAL).await;
+                sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             }
         };
         tokio::join!(updates, tables::watch(env, &[Placement::TABLE], &self.changed));

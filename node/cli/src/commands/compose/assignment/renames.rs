@@ -25,13 +25,13 @@ pub(in crate::commands::compose) fn orphans(
     let moved = words(moved.into_iter().filter(|it| !local.contains(*it)));
     let moved = (!moved.is_empty()).then(|| {
         format!(
-            "this host still has containers of {moved}. To remove them, add `--remove-orphans` to `docker compose up`"
+            "this host still has containers of {moved}. To remove them, add `--remove-orphans` to `up`"
         )
     });
     let unknown = (!unknown.is_empty()).then(|| {
         format!(
             "this host still has containers of {}, which the file no longer has. If you have renamed a service, add \
-             `--remove-orphans` to `docker compose up`, or its old and new containers run on the same volumes",
+             `--remove-orphans` to `up`, or its old and new containers run on the same volumes",
             words(unknown)
         )
     });

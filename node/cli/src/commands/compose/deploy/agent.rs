@@ -1,4 +1,4 @@
-//! `netdbctl compose agent`, the hidden command that answers the requests of a command on any host.
+//! `netdbctl compose agent`, which answers the requests of a command on any host.
 //!
 //! It has the privileges of the user who has logged in, and ends with its standard input.
 
@@ -130,15 +130,10 @@ impl Agent<'_> {
                 Reply::Outcomes(services.start(&batch, copy, client, lines).await?)
             }
             (Request::Await(names), _, Some(services)) => {
-                Reply::Outcomes(services.reached(&names, client).await?)
+                Reply::Outcomes(services.reached(&names, client, lines).await?)
             }
             (Request::Finish(is_complete), Some(copy), Some(services)) => {
-                placement::finish(
-                    (&services.request.project, is_complete),
-                    copy,
-                    (client, host_id),
-                )
-                .await?;
+                placement::finish((services, is_complete), copy, (client, host_id)).await?;
                 Reply::Done
             }
             _ => return Err(Failure::Failed("the agent got a request out of order".into())),

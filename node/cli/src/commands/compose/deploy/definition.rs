@@ -30,7 +30,6 @@ pub(super) struct Definition {
 pub(super) struct Item {
     /// Every host needs such a file, whichever services it runs.
     pub(super) is_read_by_compose: bool,
-    pub(super) is_secret: bool,
     /// The services that mount it.
     pub(super) users: BTreeSet<String>,
     pub(super) content: Content,
@@ -89,7 +88,7 @@ impl Definition {
         };
         // Compose's own files come first, so that no mount uses up their room.
         let mut order: Vec<_> = items.iter_mut().collect();
-        order.sort_by_key(|(_, it)| (!it.is_read_by_compose, !it.is_secret));
+        order.sort_by_key(|(_, it)| !it.is_read_by_compose);
         for (path, item) in order {
             item.content = scan.content(path.strip_prefix(directory).ok(), &real(path));
         }
@@ -125,8 +124,7 @@ fn named_paths(
     let (mut items, mut writable) = (BTreeMap::<_, Item>::new(), BTreeMap::new());
     let plain = |path: &Path| PathBuf::from(unescape(&path.to_string_lossy()));
     for path in references.compose_files.iter().chain(&references.env_files) {
-        let item = items.entry(path.clone()).or_default();
-        (item.is_read_by_compose, item.is_secret) = (true, references.env_files.contains(path));
+        items.entry(path.clone()).or_default().is_read_by_compose = true;
     }
     for (name, service) in &project.services {
         for path in project.document_files(service) {
@@ -139,9 +137,6 @@ fn named_paths(
                 items.entry(path).or_default().users.insert(name.clone());
             }
         }
-    }
-    for path in project.secrets.values().filter_map(|it| it.file.as_deref()) {
-        items.entry(plain(path)).and_modify(|it| it.is_secret = true);
     }
     (items, writable)
 }

@@ -51,7 +51,7 @@ struct Session {
 struct Refusal {
     why: String,
     /// A login that may work if `ssh` can ask the user for a password, or about a host key.
-    retry: Option<Login>,
+    retry: Option<Box<Login>>,
 }
 
 impl Links {
@@ -72,7 +72,9 @@ impl Links {
 
     /// Connects to all hosts, and returns why those failed that did, by ID.
     pub(super) fn connect(&mut self, hosts: &[Host], io: &Io<'_>) -> BTreeMap<String, String> {
-        hosts.iter().for_each(|it| self.dial(it));
+        for host in hosts {
+            self.dial(host);
+        }
         let mut failed = BTreeMap::new();
         for host in hosts {
             let Some(Ok(dialed)) = self.dialing.remove(&host.id).map(JoinHandle::join) else {
@@ -81,7 +83,7 @@ impl Links {
             };
             // One host at a time may prompt.
             let session = dialed.or_else(|refusal| match refusal.retry {
-                Some(login) if io.terminal.interactive => log_in(host, login, &["-T"]),
+                Some(login) if io.terminal.interactive => log_in(host, *login, &["-T"]),
                 _ => Err(refusal),
             });
             match session {
@@ -223,7 +225,7 @@ fn log_in(host: &Host, login: Login, options: &[&str]) -> Result<Session, Refusa
         }
         _ => format!("host {name}: {said}"),
     };
-    Err(Refusal { why, retry: (code == Some(SSH_FAILED)).then_some(login) })
+    Err(Refusal { why, retry: (code == Some(SSH_FAILED)).then(|| login.into()) })
 }
 
 /// Starts an agent, and checks that it is the right one. An error has the exit code, if the agent has ended.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use netnode_api::client::Client;
+use serde_json::json;
 
 use super::{
     hosts::Cluster,
@@ -10,13 +11,13 @@ use super::{
     messages::{Reply, Request},
     tell,
 };
-use crate::{Io, args::compose::Logs, failure::Failure};
+use crate::{Io, args::compose::Logs, commands::print_json_line, failure::Failure};
 
 /// Compose 2.26 prints this before each line, which would erase the host's name.
 const ERASE_LINE: &str = "\x1b[2K";
 
 pub(in crate::commands::compose) fn run(
-    (project, logs): (&str, &Logs),
+    (project, logs, is_json): (&str, &Logs, bool),
     (client, cluster): (&Client, &Cluster),
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
@@ -43,6 +44,10 @@ pub(in crate::commands::compose) fn run(
     while let Some((host, reply)) = links.receive() {
         match reply {
             // Like Docker, this command leaves the colours of a log as they are.
+            Reply::Line(line) if is_json => {
+                let line = line.trim_start_matches(ERASE_LINE);
+                print_json_line(io.out, &json!({ "host": links.name(&host), "line": line }))?;
+            }
             Reply::Line(line) => {
                 if hosts.len() > 1 {
                     write!(io.out, "{:width$} ", links.name(&host))?;

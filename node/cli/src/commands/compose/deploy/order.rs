@@ -17,7 +17,10 @@ pub(super) enum Phase {
     /// It has started, but has yet to reach its goal.
     Awaited,
     Done,
+    /// It didn't start.
     Failed(String),
+    /// It has started, and has missed its goal.
+    Missed(String),
     /// It was left as it is, because this dependency isn't ready.
     Blocked(String),
     Unreachable,
@@ -114,7 +117,10 @@ impl<'a> Order<'a> {
     }
 
     pub(super) fn record(&mut self, service: &str, host: &str, outcome: &Outcome) {
+        let has_started =
+            self.phases.get(service).and_then(|it| it.get(host)) == Some(&Phase::Awaited);
         let phase = match outcome {
+            Outcome::Failed(why) if has_started => Phase::Missed(why.clone()),
             Outcome::Failed(why) => Phase::Failed(why.clone()),
             _ if *outcome == Outcome::Reached || self.goal(service) == Goal::Started => Phase::Done,
             _ => Phase::Awaited,
@@ -157,7 +163,9 @@ impl<'a> Order<'a> {
                 Phase::Done => is_met = true,
                 Phase::Awaited if goal_of(dependency) == Goal::Started => is_met = true,
                 Phase::Waiting | Phase::Starting | Phase::Awaited => is_open = true,
-                Phase::Failed(_) | Phase::Blocked(_) => return Some(!dependency.required),
+                Phase::Failed(_) | Phase::Missed(_) | Phase::Blocked(_) => {
+                    return Some(!dependency.required);
+                }
                 Phase::Unreachable => {}
             }
         }

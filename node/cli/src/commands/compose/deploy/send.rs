@@ -60,7 +60,9 @@ pub(super) fn check(
     let Shipment { mut updates, obstacles, notes, is_new } =
         Shipment::new(stack, (own, &local), &targets, &id);
     refuse(&obstacles)?;
-    notes.iter().for_each(|it| tell(io, it));
+    for note in &notes {
+        tell(io, note);
+    }
     let latest = inventories.values().chain([&local]).filter_map(|it| it.revision.clone()).max();
     let revision = latest.clone().filter(|_| !is_new).unwrap_or_else(|| {
         let rows = cluster.projects.placements.iter().map(|it| &it.record);

@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use netnode_api::compose::shell_word;
+
 use super::{
     super::{assignment::words, model::unescape},
     definition::{Content, Item, Reason},
@@ -64,9 +66,10 @@ pub(super) fn inspection(stack: &Stack, host: &Host) -> Inspection {
             probes.extend([path.clone(), stack.relative(path)]);
         }
     }
+    probes.extend(stack.absent.iter().filter(|_| !host.is_self).cloned());
     paths.remove(Path::new(""));
     let builds = builds(stack, host);
-    let own = Some(stack.directory.clone()).filter(|_| host.is_self);
+    let own = host.is_self.then(|| stack.directory.clone());
     Inspection {
         directory: own
             .or_else(|| host.directory.clone())
@@ -117,13 +120,24 @@ impl Shipment {
             let update = shipment.update(stack, (&offers, local), (host, there));
             shipment.check_secrets(stack, (&update, local), (host, there));
             shipment.check_unsent(stack, local, (host, there));
+            let is_removed = |it: &PathBuf| {
+                update.changes.get(it).is_some_and(|it| it.action == Action::SetAside)
+            };
+            let strays =
+                stack.absent.iter().filter(|it| there.probes.contains(*it) && !is_removed(it));
+            shipment.obstacles.extend(listed(&Vec::from_iter(strays)).map(|files| {
+                format!(
+                    "Compose would also read {files} on host {}, which this host lacks. Copy it here, or delete it there",
+                    host.name
+                )
+            }));
             shipment.updates.insert(host.id.clone(), update);
             if let Some((here, there)) = stack.profiles.as_ref().zip(there.profiles.as_ref())
                 && here != there
             {
                 shipment.obstacles.push(format!(
-                    "COMPOSE_PROFILES is \"{}\" on host {2}, but \"{}\" here. Set the same value on both hosts, or \
-                     delete the environment file on {2}",
+                    "COMPOSE_PROFILES is \"{}\" on host {2}, but \"{}\" here. If {2} is to have \
+                     these profiles, set them there too",
                     words(there),
                     words(here),
                     host.name
@@ -212,14 +226,14 @@ impl Shipment {
         }));
         self.obstacles.extend(listed(&newer).map(|files| {
             format!(
-                "host {name} has a version of {files} that this host has never had. To keep that version, copy it from \
-                 {place} on {name}, or run `netdbctl compose up` there. To replace it, delete it there"
+                "host {name} has a newer version of {files}. Run `netdbctl compose up` there. To return to this host's \
+                 version instead, delete it in {place} on {name}"
             )
         }));
         update
     }
 
-    /// Refuses to send a secret that only its directory protects into a directory that doesn't.
+    /// Refuses to send a file that only its directory protects into a directory that doesn't.
     fn check_secrets(
         &mut self,
         stack: &Stack,
@@ -236,23 +250,31 @@ impl Shipment {
         let is_open = |mode: Option<u32>| mode.is_none_or(|it| it & OTHERS_ENTER != 0);
         let is_public =
             |it: &Inventory| it.directory.or(local.directory).is_some_and(|it| it.is_public);
-        for (path, ..) in stack.definition.sent().filter(|it| it.1.is_secret) {
-            let is_public_here =
+        let exposed = update.changes.keys().filter(|path| {
+            let was_public =
                 is_public(local) && parents(path).all(|it| is_open(mode_in(local, it)));
-            let is_public_there = is_public(there)
+            let will_be_public = is_public(there)
                 && parents(path).all(|it| is_open(sent_mode(it).or_else(|| mode_in(there, it))));
             let is_new = mode_in(there, path).is_none_or(|it| it & OTHERS_READ == 0);
             let is_readable = sent_mode(path).is_some_and(|it| it & OTHERS_READ != 0);
-            if is_new && is_readable && is_public_there && !is_public_here {
-                let directory = host.directory.as_ref().unwrap_or(&stack.directory).join(path);
-                self.obstacles.push(format!(
-                    "every user of host {} could read {}, which its directory protects here. Run `chmod o= {}` there",
-                    host.name,
-                    path.display(),
-                    netnode_api::compose::shell_word(&directory.parent().unwrap_or(&directory).to_string_lossy())
-                ));
-            }
-        }
+            is_new && is_readable && will_be_public && !was_public
+        });
+        let exposed: Vec<_> = exposed.collect();
+        let base = host.directory.as_ref().unwrap_or(&stack.directory);
+        // The project's directory is the place to close, unless it is public here too.
+        let above = |path: &PathBuf| match path.parent().filter(|_| is_public(local)) {
+            Some(parent) => base.join(parent),
+            None => base.clone(),
+        };
+        let directories: BTreeSet<_> =
+            exposed.iter().map(|it| shell_word(&above(it).to_string_lossy())).collect();
+        self.obstacles.extend(listed(&exposed).map(|files| {
+            format!(
+                "every user of host {} could read {files}, which only a directory protects here. Run `chmod o= {}` there",
+                host.name,
+                Vec::from_iter(directories).join(" ")
+            )
+        }));
     }
 
     /// Refuses to start a service without a path that it has here, because Docker would give it an empty directory.

@@ -20,6 +20,8 @@ pub(super) struct Stack {
     /// The word `compose`, and the user's options relative to `directory`, so that they work in every copy.
     pub(super) compose: Vec<String>,
     pub(super) definition: Definition,
+    /// The files that Compose looks for in `directory`, and doesn't find.
+    pub(super) absent: Vec<PathBuf>,
     /// The enabled profiles, or `None` if the project has none.
     pub(super) profiles: Option<BTreeSet<String>>,
 }
@@ -73,7 +75,10 @@ impl Stack {
         let has_profiles = project.services.values().any(|it| !it.profiles.is_empty());
         let profiles =
             has_profiles.then(|| variables::profiles(&directory, &compose)).transpose()?;
-        Ok(Self { project, directory, compose, definition, profiles })
+        let env_file = options.env_file.is_empty().then_some(".env");
+        let absent = sources.default_names().chain(env_file).map(PathBuf::from);
+        let absent = absent.filter(|it| !directory.join(it).exists()).collect();
+        Ok(Self { project, directory, compose, definition, absent, profiles })
     }
 
     /// A path as seen from the project's directory, which is how it is found in a copy elsewhere.

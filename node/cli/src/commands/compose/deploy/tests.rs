@@ -63,6 +63,7 @@ fn only_an_unedited_ancestor_or_a_missing_file_is_replaced() {
         (found("new", None), Verdict::Same),
         (found("other", None), Verdict::Edited),
         (found("other", Some(("old", "1"))), Verdict::Edited),
+        (found("other", Some(("other", "1 9"))), Verdict::Edited),
         // The other host has reverted the edit, or has deleted the file.
         (found("old", Some(("old", "1 2 3"))), Verdict::Newer),
         (found("", Some(("", "1 2 3"))), Verdict::Newer),
@@ -108,7 +109,14 @@ fn stack(directory: &Path, mounts: &[&str]) -> Stack {
     let references =
         References { env_files: [directory.join(".env")].into(), ..References::default() };
     let definition = Definition::of(directory, (&project, &references), &[]);
-    Stack { project, directory: directory.into(), compose: Vec::new(), definition, profiles: None }
+    Stack {
+        project,
+        directory: directory.into(),
+        compose: Vec::new(),
+        definition,
+        absent: vec!["compose.yaml".into()],
+        profiles: None,
+    }
 }
 
 #[test]
@@ -173,18 +181,22 @@ fn a_mounted_file_goes_to_the_hosts_that_use_it_or_have_it() {
 }
 
 #[test]
-fn missing_data_an_exposed_secret_and_other_profiles_are_refused() {
+fn missing_data_exposed_secrets_stray_files_and_other_profiles_are_refused() {
     let directory = tempfile::tempdir_in("/tmp").unwrap();
     save(directory.path(), &[(".env", ""), ("data/db/rows", "")]);
     let mut stack = stack(directory.path(), &[]);
     let (local, mut there) =
         (inventory(false, &[(".env", found("a", None))]), inventory(true, &[]));
     (stack.profiles, there.profiles) = (Some(["gpu".into()].into()), Some(BTreeSet::new()));
+    there.probes.insert("compose.yaml".into());
     let obstacles = ship(&stack, &local, "db", &there).obstacles;
-    assert_eq!(obstacles.len(), 3);
-    for (obstacle, text) in
-        obstacles.iter().zip(["could read .env", "needs ./data/db", "COMPOSE_PROFILES"])
-    {
+    assert_eq!(obstacles.len(), 4);
+    for (obstacle, text) in obstacles.iter().zip([
+        "could read .env",
+        "needs ./data/db",
+        "also read compose.yaml",
+        "COMPOSE_PROFILES",
+    ]) {
         assert!(obstacle.contains(text), "{obstacle}");
     }
     let there = Inventory { probes: ["data/db".into()].into(), ..inventory(false, &[]) };

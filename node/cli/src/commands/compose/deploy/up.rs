@@ -102,7 +102,9 @@ impl Deployment<'_> {
             }
             for (host, batch) in batches {
                 tell(io, &format!("Step {step} on {}: {}", host.name, words(batch.keys())));
-                batch.keys().for_each(|it| self.order.record(it, &host.id, &Outcome::Reached));
+                for service in batch.keys() {
+                    self.order.record(service, &host.id, &Outcome::Reached);
+                }
             }
         }
     }
@@ -229,6 +231,10 @@ impl Deployment<'_> {
                 let (result, cause) = match phase {
                     Phase::Done => ("up", None),
                     Phase::Failed(why) => {
+                        problems.push(format!("service {service} failed on host {name}: {why}"));
+                        ("failed", None)
+                    }
+                    Phase::Missed(why) => {
                         problems.push(format!(
                             "service {service} failed on host {name}: {why}. See `netdbctl {compose} logs {word}`"
                         ));
@@ -237,9 +243,9 @@ impl Deployment<'_> {
                     Phase::Blocked(needed) => ("blocked", Some(format!("{needed} isn't ready"))),
                     _ => ("unreachable", Some(format!("host {name} can't be used"))),
                 };
-                cause.into_iter().for_each(|it| {
-                    left.entry(it).or_default().push(format!("{service} on {name}"))
-                });
+                if let Some(cause) = cause {
+                    left.entry(cause).or_default().push(format!("{service} on {name}"));
+                }
                 rows.push(json!({ "service": service, "host": name, "result": result }));
             }
         }

@@ -90,7 +90,7 @@ pub(super) enum Verdict {
     Replace,
     /// Somebody has changed the target's file, or has put it there.
     Edited,
-    /// The target has a version that the sender has never had.
+    /// The target's version descends from the sender's.
     Newer,
 }
 
@@ -106,8 +106,8 @@ pub(super) fn compare(stamp: Option<&Stamp>, versions: &Versions, target: &Found
     match record {
         _ if target.is_outside => Verdict::Edited,
         Some(_) if is_older => Verdict::Replace,
-        Some(_) => Verdict::Newer,
+        Some(it) if it.versions.descends_from(versions) => Verdict::Newer,
         None if target.stamp.is_none() => Verdict::Replace,
-        None => Verdict::Edited,
+        _ => Verdict::Edited,
     }
 }

@@ -1,7 +1,7 @@
 //! This host's copy of a project: its lock, its files and their records.
 //!
-//! A file is replaced atomically, and the records are saved afterwards. After an interruption, the next command finds
-//! the file equal to the sender's, and only adds the record.
+//! The records of incoming files are saved first, and each file is then replaced atomically. After an interruption, the
+//! next command therefore doesn't take a received file for somebody's edit.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     super::{
         STATE_DIRECTORY,
-        messages::{Action, Directory, Inspection, Inventory, Update},
+        messages::{Action, Directory, Inspection, Inventory, PathUpdate, Update},
         variables::{self, command_in},
         versions::{Found, Record, Stamp},
     },
@@ -48,6 +48,8 @@ const STATE_FILE: &str = "deployment.json";
 pub(super) struct State {
     pub(super) revision: Option<Revision>,
     pub(super) files: BTreeMap<PathBuf, Record>,
+    /// The records of the files that are being written.
+    incoming: BTreeMap<PathBuf, Record>,
     /// A digest of the inputs and results of the last `netdbctl compose`.
     pub(super) prepared: String,
     pub(super) started: BTreeMap<String, Started>,
@@ -84,13 +86,20 @@ impl Checkout {
         let lock = real.exists().then(|| lock(&real, lines)).transpose()?;
         let is_same = paths::resolve(&request.sender_directory) == real;
         let directory = if is_same { &request.sender_directory } else { &request.directory };
-        let state = read_state(&real)?;
+        let mut state = read_state(&real)?;
+        let (saved, mut incoming) = (state.clone(), std::mem::take(&mut state.incoming));
         let mut inventory = Inventory { revision: state.revision.clone(), ..Inventory::default() };
         let mut inspected = BTreeMap::new();
-        let recorded = state.files.keys().map(|it| (it, &false));
-        for (path, is_followed) in BTreeMap::from_iter(recorded.chain(&request.paths)) {
+        let recorded = saved.files.keys().chain(saved.incoming.keys()).map(|it| (it, &false));
+        for (path, is_followed) in recorded.chain(&request.paths).collect::<BTreeMap<_, _>>() {
             let location = paths::locate(&real, path, *is_followed);
             let stamp = paths::stamp(&location).map_err(|it| failed("read", &location, &it))?;
+            let content = |it: &Option<Stamp>| it.as_ref().map(|it| it.digest.clone());
+            if let Some(record) =
+                incoming.remove(path).filter(|it| content(&it.stamp) == content(&stamp))
+            {
+                state.files.insert(path.clone(), Record { stamp: stamp.clone(), ..record });
+            }
             let (record, is_outside) =
                 (state.files.get(path).cloned(), !location.starts_with(&real));
             if stamp.is_some() || record.is_some() || is_outside {
@@ -120,7 +129,7 @@ impl Checkout {
             compose: request.compose.clone(),
             socket: socket.to_owned(),
             lock,
-            saved: state.clone(),
+            saved,
             state,
             inspected,
             created: Vec::new(),
@@ -184,6 +193,19 @@ impl Checkout {
         let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
         let is_first = self.state.files.is_empty();
         let now_us = now_us();
+        for (path, PathUpdate { versions, is_read_by_compose, action }) in &update.changes {
+            let stamp = match action {
+                Action::Keep => continue,
+                Action::Put { stamp, .. } => Some(stamp.clone()),
+                Action::SetAside => None,
+            };
+            let (versions, is_read_by_compose) = (versions.clone(), *is_read_by_compose);
+            self.state.incoming.insert(
+                path.clone(),
+                Record { stamp, versions, is_read_by_compose, changed_us: now_us },
+            );
+        }
+        self.save()?;
         let mut moved: Option<PathBuf> = None;
         for (path, change) in update.changes {
             let Some((location, before)) = self.inspected.get(&path).cloned() else { continue };
@@ -195,27 +217,15 @@ impl Checkout {
                 if found != before && !has_moved {
                     return Err(failed("replace", &location, &"it has just been changed"));
                 }
-                let kept_kind = match &change.action {
-                    Action::Put { stamp, .. } => Some(stamp.kind),
-                    _ => None,
-                };
-                if found.as_ref().is_some_and(|it| Some(it.kind) != kept_kind) {
+                let is_kept = |it: &Stamp| matches!(&change.action, Action::Put { stamp, .. } if stamp.kind == it.kind);
+                if found.is_some_and(|it| !is_kept(&it)) {
                     let aside = self.set_aside(&path, &location, now_us)?;
                     lines(format!("moved {} to {}", path.display(), aside.display()));
                     moved = Some(path.clone());
                 }
-                if let Action::Put { stamp, follows_directory, content } = &change.action {
-                    let mut stamp = stamp.clone();
-                    if *follows_directory {
-                        (stamp.user, stamp.group) = (owner.uid(), owner.gid());
-                    }
-                    let content = BASE64
-                        .decode(content.as_bytes())
-                        .map_err(|_| io::ErrorKind::InvalidData.into());
-                    let put = content.and_then(|it| paths::put(&location, &stamp, &it));
-                    put.map_err(|it| failed("write", &location, &it))?;
-                    self.created.extend(before.is_none().then(|| location.clone()));
-                }
+                put(&location, &change.action, &owner)
+                    .map_err(|it| failed("write", &location, &it))?;
+                self.created.extend(before.is_none().then(|| location.clone()));
                 stamp = read()?;
             }
             let unchanged = self.state.files.get(&path).filter(|it| it.stamp == stamp);
@@ -233,6 +243,7 @@ impl Checkout {
         let oldest_us = now_us.saturating_sub(DELETION_LIFETIME_US);
         self.state.files.retain(|_, it| it.stamp.is_some() || it.changed_us > oldest_us);
         self.state.revision = Some(update.revision);
+        self.state.incoming.clear();
         self.save()
     }
 
@@ -286,6 +297,16 @@ impl Checkout {
         self.saved.clone_from(&self.state);
         Ok(())
     }
+}
+
+fn put(location: &Path, action: &Action, directory: &fs::Metadata) -> io::Result<()> {
+    let Action::Put { stamp, follows_directory, content } = action else { return Ok(()) };
+    let mut stamp = stamp.clone();
+    if *follows_directory {
+        (stamp.user, stamp.group) = (directory.uid(), directory.gid());
+    }
+    let content = BASE64.decode(content.as_bytes()).map_err(|_| io::ErrorKind::InvalidData)?;
+    paths::put(location, &stamp, &content)
 }
 
 /// The time in microseconds since the Unix epoch.

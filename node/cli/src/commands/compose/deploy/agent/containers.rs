@@ -26,6 +26,7 @@ pub(super) struct Container {
     /// The ID of its image.
     pub(super) image: String,
     created: String,
+    pub(super) restart_count: u64,
     pub(super) state: State,
     pub(super) config: Config,
     #[serde(deserialize_with = "or_default")]

@@ -46,7 +46,7 @@ pub(super) fn step(command: &mut Command, lines: Lines<'_>) -> Result<(), String
     let (mut child, output) = spawn(command).map_err(|it| format!("can't run docker: {it}"))?;
     let (mut shown, mut last) = (Instant::now(), String::new());
     for line in output.filter(|it| !it.trim().is_empty()) {
-        last = line.trim().to_owned();
+        line.trim().clone_into(&mut last);
         if shown.elapsed() >= PROGRESS_INTERVAL {
             lines(last.clone());
             shown = Instant::now();

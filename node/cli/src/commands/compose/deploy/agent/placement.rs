@@ -3,16 +3,22 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, thread,
+    time::Duration,
 };
 
 use netnode_api::{
     client::Client,
-    compose::{Placement, Projects},
+    compose::{PlacedService, Placement, Projects},
 };
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use super::{
-    super::{super::docker, digest, messages::Preparation},
+    super::{
+        super::{assignment::words, docker},
+        digest,
+        messages::Preparation,
+    },
     checkout::Checkout,
     config::Config,
     containers::{self, Container},
@@ -20,6 +26,10 @@ use super::{
     services::Services,
 };
 use crate::failure::Failure;
+
+/// How long to wait for the daemon to publish the new states. A container may have changed its state again.
+const PUBLISH_TIMEOUT: Duration = Duration::from_millis(1500);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `netdbctl compose`, unless its inputs and results are as they were, and reads the project and its containers.
 pub(super) async fn prepare(
@@ -52,6 +62,15 @@ pub(super) async fn prepare(
         present.as_ref().is_none_or(|present| config.networks().all(|it| present.contains_key(it)))
     };
     let config = if let Some(config) = config.filter(|it| !has_moved && has_networks(it)) {
+        let running = containers.iter().filter(|it| it.1.iter().any(Container::is_running));
+        let placed = projects.own_placement(project).map(|it| &it.services);
+        let orphans =
+            words(running.map(|it| it.0).filter(|it| placed.is_some_and(|all| !all.contains(*it))));
+        if !orphans.is_empty() && !request.options.iter().any(|it| it == "--remove-orphans") {
+            lines(format!(
+                "warning: {orphans} should no longer run here. Add `--remove-orphans` to `up`"
+            ));
+        }
         config
     } else {
         copy.netdbctl(&[], lines)?;
@@ -78,11 +97,22 @@ fn prepared(request: &Preparation, copy: &Checkout, projects: &Projects) -> Stri
 
 /// Saves the records, and tells the cluster which revision runs here.
 pub(super) async fn finish(
-    (project, is_complete): (&str, bool),
+    (services, is_complete): (&Services, bool),
     copy: &mut Checkout,
     (client, host_id): (&Client, &str),
 ) -> Result<(), Failure> {
-    let projects = client.projects().await?;
+    let (project, deadline) = (&services.request.project, Instant::now() + PUBLISH_TIMEOUT);
+    // `netdbctl compose ps` and `doctor` may follow at once.
+    let is_late = |it: &PlacedService| {
+        it.is_self
+            && it.project == *project
+            && services.running_after_start(&it.service).is_some_and(|count| count != it.running)
+    };
+    let mut projects = client.projects().await?;
+    while projects.placed_services().services.iter().any(is_late) && Instant::now() < deadline {
+        sleep(PUBLISH_INTERVAL).await;
+        projects = client.projects().await?;
+    }
     let Some(before) = projects.own_placement(project) else { return Ok(()) };
     copy.state.started.retain(|name, _| before.services.contains(name));
     copy.save()?;

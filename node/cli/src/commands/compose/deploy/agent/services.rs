@@ -23,12 +23,13 @@ use super::{
     containers::{self, Container, Containers},
     output::{self, Lines},
 };
-use crate::failure::Failure;
+use crate::{failure::Failure, text::counted};
 
 /// Before this release, `up --no-deps` gives a service another hash than a plain `up` does. From it on, `docker start`
 /// would skip hooks and inline configs.
 const FIRST_WITH_STABLE_HASH: (u32, u32) = (2, 30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a service's clients wait for netnode to announce it. A copy of a service is never announced.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
@@ -47,6 +48,8 @@ pub(super) struct Services {
     has_stable_hash: Option<bool>,
     /// The services that this command has brought up to date, each with whether that has started a container.
     handled: BTreeMap<String, bool>,
+    /// When the user was last told which services are awaited.
+    reminded: Instant,
 }
 
 impl Services {
@@ -63,6 +66,7 @@ impl Services {
             images,
             has_stable_hash: None,
             handled: BTreeMap::new(),
+            reminded: Instant::now(),
         }
     }
 
@@ -123,9 +127,21 @@ impl Services {
         &mut self,
         names: &BTreeSet<String>,
         client: &Client,
+        lines: Lines<'_>,
     ) -> Result<BTreeMap<String, Report>, Failure> {
         let mut outcomes = self.outcomes(names);
         if outcomes.is_empty() {
+            if self.reminded.elapsed() >= REMINDER_INTERVAL {
+                self.reminded = Instant::now();
+                for name in names {
+                    let restarts =
+                        self.of(name).iter().map(|it| it.restart_count).max().filter(|it| *it > 0);
+                    let restarts = restarts.map_or_default(|it| {
+                        format!(", which has ended and was restarted {}", counted(it, "time"))
+                    });
+                    lines(format!("still waiting for {name}{restarts}"));
+                }
+            }
             sleep(POLL_INTERVAL).await;
             let ids = names.iter().flat_map(|it| self.of(it)).map(|it| &it.id);
             let found = containers::inspect(ids)?;
@@ -140,6 +156,12 @@ impl Services {
             .into_iter()
             .map(|(name, outcome)| (name, Report { outcome, age_us: None }))
             .collect())
+    }
+
+    /// The number of running containers of a service that this command has started.
+    pub(super) fn running_after_start(&self, service: &str) -> Option<usize> {
+        let running = self.of(service).iter().filter(|it| it.is_running());
+        self.handled.get(service)?.then(|| running.count())
     }
 
     fn outcomes(&self, names: &BTreeSet<String>) -> BTreeMap<String, Outcome> {
