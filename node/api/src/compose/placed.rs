@@ -204,7 +204,9 @@ impl Projects {
 
     fn files_on(&self, placement: &OnHost<Placement>) -> Files {
         let all = self.placements.iter().filter(|it| it.record.project == placement.record.project);
-        let all: Vec<_> = all.filter_map(|it| it.record.revision.as_ref()).collect();
+        let all: Vec<_> = all
+            .flat_map(|it| it.record.revision.iter().chain(&it.record.pending_revision))
+            .collect();
         match &placement.record.revision {
             _ if all.is_empty() => Files::Untracked,
             None => Files::Behind,

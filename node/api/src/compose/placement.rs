@@ -40,6 +40,9 @@ pub struct Placement {
     /// The version of the project's files that `netdbctl compose up` has last started on the host.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
+    /// A later version that the host has received, but whose services have not all started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pending_revision: Option<Revision>,
 }
 
 /// A version of a project's files. It is not derived from their content, so it reveals nothing about a secret.

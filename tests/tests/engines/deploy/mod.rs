@@ -61,6 +61,7 @@ async fn one_command_deploys_a_stack_on_two_hosts() {
     deploy(a, b).await;
     check_edits(a, b).await;
     check_conflicts(a, b).await;
+    check_leftovers(a).await;
     check_logins(a, b).await;
 }
 
@@ -183,6 +184,8 @@ async fn check_restarts(a: &Machine, b: &Machine) {
     refused(a, &format!("{edit}; {up}"), &["a: vpn was restarted", "side on a", "client on b"])
         .await;
     assert_eq!(starts(b).await, client);
+    // No host has started this version, but both have received it.
+    wait_output(a, ".", "netdbctl compose -p side ps 2>&- | grep -c behind", "4").await;
     let output = run(a, &format!("echo 'TEXT=new\nCODE=0' >../side/.env; {up}")).await;
     assert!(output.contains("a: side was restarted") && output.contains("b: client was recreated"));
     assert_eq!(
@@ -190,6 +193,22 @@ async fn check_restarts(a: &Machine, b: &Machine) {
         "new\nnew"
     );
     run(a, &format!("{read} side ip address show eth0")).await;
+
+    let output = run(a, &format!("chown -R 70 ../side/conf; {up} vpn")).await;
+    assert!(output.contains("a: vpn is up to date"));
+    let output =
+        run(a, &format!("cd ../side; cp -a conf new; rm -r conf; mv new conf; {up} vpn")).await;
+    assert!(output.contains("a: vpn was restarted") && output.contains("a: side was restarted"));
+}
+
+/// A renamed service doesn't start beside its former container.
+async fn check_leftovers(a: &Machine) {
+    run(a, "sed -i 's/  backup:/  copy:/; s/data:ro/data/' compose.yml; netdbctl compose place db copy").await;
+    run(a, &format!("{UP} copy --remove-orphans")).await;
+    run(a, "sed -i 's/  copy:/  archive:/' compose.yml; netdbctl compose place db archive").await;
+    refused(a, &format!("{UP} archive"), &["former service copy still writes"]).await;
+    run(a, &format!("{UP} archive --remove-orphans")).await;
+    assert!(!starts(a).await.contains("copy"));
 }
 
 async fn check_conflicts(a: &Machine, b: &Machine) {

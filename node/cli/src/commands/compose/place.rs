@@ -152,6 +152,7 @@ impl Pending {
             jobs: facts.project.jobs(),
             is_ordered: *is_ordered,
             revision: previous.and_then(|it| it.revision.clone()),
+            pending_revision: previous.and_then(|it| it.pending_revision.clone()),
         };
         let pins = pins::PinUpdate::new(facts, plan, services, !has_no_pins)?;
         let addresses = pins.reserve(client, plan, is_dry_run).await?;

@@ -10,13 +10,18 @@ mod paths;
 mod placement;
 mod services;
 
-use std::{env, io, os::unix::process::CommandExt, process::Command};
+use std::{
+    env,
+    io::{self, BufRead, Read},
+    os::unix::process::CommandExt,
+    process::Command,
+};
 
 use data_encoding::HEXLOWER;
 use netnode_api::client::{Client, ClientError};
 use nix::{
     errno::Errno,
-    unistd::{AccessFlags, Uid, access},
+    unistd::{AccessFlags, Uid, access, alarm},
 };
 use serde::Serialize;
 
@@ -24,6 +29,9 @@ use self::{checkout::Checkout, output::Lines, services::Services};
 use super::messages::{Execution, Greeting, PROTOCOL, Reply, Request};
 use crate::{Io, failure::Failure};
 
+const SILENCE_TIMEOUT_S: u32 = 30;
+/// The part of a large request that must arrive within that time.
+const CHUNK_BYTES: u64 = 16 << 10;
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 pub(in crate::commands::compose) async fn run(
@@ -49,14 +57,28 @@ pub(in crate::commands::compose) async fn run(
         Greeting { netdbctl_protocol: PROTOCOL, host_id: status.node.clone(), host: status.name };
     send(io, &greeting)?;
     let mut agent = Agent { client, host_id: status.node, copy: None, services: None };
-    let mut line = String::new();
-    while io.input.read_line(&mut line)? > 0 {
-        let request = serde_json::from_str(&std::mem::take(&mut line))?;
+    while let Some(request) = receive(io, agent.copy.is_some())? {
         // A step that has begun is completed even if the command has gone, so that no service stays down.
         let reply = agent.handle(request, &mut |line| drop(send(io, &Reply::Line(line)))).await;
         send(io, &reply.unwrap_or_else(|it| Reply::Failed(it.to_string())))?;
     }
     Ok(())
+}
+
+/// Reads the next request. While the agent holds a lock, `SIGALRM` ends it if even the heartbeats stop, because `sshd`
+/// needs hours to notice that the command's host has gone.
+fn receive(io: &mut Io<'_>, has_lock: bool) -> Result<Option<Request>, Failure> {
+    let mut line = Vec::new();
+    while line.trim_ascii().is_empty() || !line.ends_with(b"\n") {
+        if has_lock {
+            alarm::set(SILENCE_TIMEOUT_S);
+        }
+        if io.input.take(CHUNK_BYTES).read_until(b'\n', &mut line)? == 0 {
+            return Ok(None);
+        }
+    }
+    alarm::cancel();
+    Ok(Some(serde_json::from_slice(&line)?))
 }
 
 fn send(io: &mut Io<'_>, message: &impl Serialize) -> Result<(), Failure> {
@@ -120,10 +142,15 @@ impl Agent<'_> {
             }
             (Request::Place { project, words }, Some(copy), _) => {
                 copy.follow(&containers::of_project(&project)?);
-                Reply::Placed(copy.netdbctl(&words, lines).inspect_err(|_| copy.withdraw())?)
+                let placed = copy.netdbctl(&words, lines);
+                if placed.is_err() && client.projects().await?.own_placement(&project).is_none() {
+                    copy.withdraw();
+                }
+                Reply::Placed(placed?)
             }
             (Request::Prepare(preparation), Some(copy), _) => {
-                *services = Some(placement::prepare(preparation, copy, client, lines).await?);
+                *services =
+                    Some(placement::prepare(preparation, copy, (client, host_id), lines).await?);
                 Reply::Done
             }
             (Request::Start(batch), Some(copy), Some(services)) => {

@@ -7,9 +7,12 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
-    sync::mpsc::{Receiver, SyncSender, sync_channel},
+    sync::{
+        Arc, Mutex,
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
     thread::{self, JoinHandle},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use super::{
@@ -22,6 +25,8 @@ use crate::{Io, failure::exit};
 
 /// The replies that may wait for the command. An agent with more to say has to wait.
 const QUEUE_LEN: usize = 256;
+/// How often an empty line tells an agent with a lock that its command still runs.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The most that is kept of an agent's standard error.
 const MAX_ERROR_BYTES: u64 = 4096;
 /// The exit code of a shell that can't find a program.
@@ -31,7 +36,7 @@ const NOT_INSTALLED: i32 = 127;
 pub(super) struct Links {
     socket: PathBuf,
     dialing: BTreeMap<String, JoinHandle<Result<Session, Refusal>>>,
-    inputs: BTreeMap<String, ChildStdin>,
+    inputs: BTreeMap<String, Arc<Mutex<ChildStdin>>>,
     names: BTreeMap<String, String>,
     pub(super) logins: BTreeMap<String, Login>,
     sender: SyncSender<(String, Reply)>,
@@ -95,7 +100,8 @@ impl Links {
     }
 
     fn adopt(&mut self, host: &Host, Session { mut child, output, errors, login }: Session) {
-        self.inputs.extend(child.stdin.take().map(|it| (host.id.clone(), it)));
+        self.inputs
+            .extend(child.stdin.take().map(|it| (host.id.clone(), Arc::new(Mutex::new(it)))));
         self.logins.extend(login.map(|it| (host.id.clone(), it)));
         self.names.insert(host.id.clone(), host.name.clone());
         let (id, sender) = (host.id.clone(), self.sender.clone());
@@ -120,10 +126,19 @@ impl Links {
 
     /// Sends a request to an idle agent.
     pub(super) fn send(&mut self, host: &str, request: &Request) {
-        let Some(input) = self.inputs.get_mut(host) else { return };
+        let Some(input) = self.inputs.get(host) else { return };
         self.busy.insert(host.to_owned());
-        // If the agent has ended, its reader reports why.
-        let _ = serde_json::to_string(request).map(|it| input.write_all((it + "\n").as_bytes()));
+        if let Ok(line) = serde_json::to_string(request) {
+            write_line(input, &line);
+        }
+        if matches!(request, Request::Inspect(_)) {
+            let input = Arc::downgrade(input);
+            thread::spawn(move || {
+                while input.upgrade().map(|it| write_line(&it, "")).is_some() {
+                    thread::sleep(HEARTBEAT_INTERVAL);
+                }
+            });
+        }
     }
 
     /// The next message of any agent, or `None` if no agent owes a reply. An agent that has failed is closed.
@@ -174,6 +189,11 @@ impl Links {
     pub(super) fn name<'a>(&'a self, host: &'a str) -> &'a str {
         self.names.get(host).map_or(host, String::as_str)
     }
+}
+
+fn write_line(input: &Mutex<ChildStdin>, line: &str) {
+    // If the agent has ended, its reader reports why.
+    let _ = input.lock().map(|mut it| writeln!(it, "{line}"));
 }
 
 /// The agent of this host.

@@ -67,7 +67,8 @@ pub(super) fn check(
     let revision = latest.clone().filter(|_| !is_new).unwrap_or_else(|| {
         let rows = cluster.projects.placements.iter().map(|it| &it.record);
         let running = rows.filter(|it| it.project == stack.project.name);
-        let known = running.filter_map(|it| it.revision.as_ref()).chain(&latest);
+        let known =
+            running.flat_map(|it| it.revision.iter().chain(&it.pending_revision)).chain(&latest);
         Revision { number: known.map(|it| it.number).max().unwrap_or(0).saturating_add(1), id }
     });
     for update in updates.values_mut() {

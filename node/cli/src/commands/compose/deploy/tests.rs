@@ -49,6 +49,7 @@ fn found(content: &str, record: Option<(&str, &str)>) -> Found {
         stamp: of(content),
         versions: versions(ids),
         is_read_by_compose: false,
+        inode: None,
         changed_us: 0,
     });
     Found { stamp: of(content), record, is_outside: false }

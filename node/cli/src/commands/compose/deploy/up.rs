@@ -240,8 +240,13 @@ impl Deployment<'_> {
                         ));
                         ("failed", None)
                     }
-                    Phase::Blocked(needed) => ("blocked", Some(format!("{needed} isn't ready"))),
-                    _ => ("unreachable", Some(format!("host {name} can't be used"))),
+                    Phase::Blocked(needed) => {
+                        ("blocked", Some(format!("Left unchanged, because {needed} isn't ready")))
+                    }
+                    _ => (
+                        "unreachable",
+                        Some(format!("Not deployed, because host {name} can't be used")),
+                    ),
                 };
                 if let Some(cause) = cause {
                     left.entry(cause).or_default().push(format!("{service} on {name}"));
@@ -249,10 +254,7 @@ impl Deployment<'_> {
                 rows.push(json!({ "service": service, "host": name, "result": result }));
             }
         }
-        problems.extend(
-            left.iter()
-                .map(|(cause, all)| format!("Left unchanged, because {cause}: {}", words(all))),
-        );
+        problems.extend(left.iter().map(|(cause, all)| format!("{cause}: {}", words(all))));
         if options.json {
             print_json(
                 io,

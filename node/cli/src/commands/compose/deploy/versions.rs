@@ -26,6 +26,11 @@ pub(super) struct Stamp {
     pub(super) group: u32,
 }
 
+/// A path's state without its owner and permissions.
+pub(super) fn content(stamp: Option<&Stamp>) -> Option<(Kind, &str)> {
+    stamp.map(|it| (it.kind, it.digest.as_str()))
+}
+
 /// The random IDs of a file's versions, with the current one last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Versions(Vec<String>);
@@ -58,7 +63,9 @@ pub(super) struct Record {
     pub(super) stamp: Option<Stamp>,
     pub(super) versions: Versions,
     pub(super) is_read_by_compose: bool,
-    /// When the path got this stamp, in microseconds of the host's own clock.
+    /// The inode of a directory that may be mounted.
+    pub(super) inode: Option<u64>,
+    /// When the path got this content, in microseconds of the host's own clock.
     pub(super) changed_us: i64,
 }
 
@@ -79,8 +86,7 @@ impl Found {
     }
 
     pub(super) fn has_content(&self, stamp: Option<&Stamp>) -> bool {
-        let content = |it: &Stamp| (it.kind, it.digest.clone());
-        self.stamp.as_ref().map(content) == stamp.map(content)
+        content(self.stamp.as_ref()) == content(stamp)
     }
 }
 

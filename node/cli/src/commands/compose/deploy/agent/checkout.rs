@@ -27,7 +27,7 @@ use super::{
         STATE_DIRECTORY,
         messages::{Action, Directory, Inspection, Inventory, PathUpdate, Update},
         variables::{self, command_in},
-        versions::{Found, Record, Stamp},
+        versions::{Found, Kind, Record, Stamp, content},
     },
     containers::{self, Container, Containers},
     output::Lines,
@@ -70,8 +70,8 @@ pub(super) struct Checkout {
     lock: Option<File>,
     pub(super) state: State,
     saved: State,
-    /// The real location of each inspected path, and its stamp at that time.
-    inspected: BTreeMap<PathBuf, (PathBuf, Option<Stamp>)>,
+    /// The real location of each inspected path, whether a link there was followed, and its stamp at that time.
+    inspected: BTreeMap<PathBuf, (PathBuf, bool, Option<Stamp>)>,
     /// The paths that didn't exist before, with parents first.
     created: Vec<PathBuf>,
 }
@@ -94,9 +94,9 @@ impl Checkout {
         for (path, is_followed) in recorded.chain(&request.paths).collect::<BTreeMap<_, _>>() {
             let location = paths::locate(&real, path, *is_followed);
             let stamp = paths::stamp(&location).map_err(|it| failed("read", &location, &it))?;
-            let content = |it: &Option<Stamp>| it.as_ref().map(|it| it.digest.clone());
-            if let Some(record) =
-                incoming.remove(path).filter(|it| content(&it.stamp) == content(&stamp))
+            if let Some(record) = incoming
+                .remove(path)
+                .filter(|it| content(it.stamp.as_ref()) == content(stamp.as_ref()))
             {
                 state.files.insert(path.clone(), Record { stamp: stamp.clone(), ..record });
             }
@@ -107,7 +107,7 @@ impl Checkout {
                     .files
                     .insert(path.clone(), Found { stamp: stamp.clone(), record, is_outside });
             }
-            inspected.insert(path.clone(), (location, stamp));
+            inspected.insert(path.clone(), (location, *is_followed, stamp));
         }
         inventory.directory = real.metadata().ok().map(|it| Directory {
             user: it.uid(),
@@ -193,22 +193,12 @@ impl Checkout {
         let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
         let is_first = self.state.files.is_empty();
         let now_us = now_us();
-        for (path, PathUpdate { versions, is_read_by_compose, action }) in &update.changes {
-            let stamp = match action {
-                Action::Keep => continue,
-                Action::Put { stamp, .. } => Some(stamp.clone()),
-                Action::SetAside => None,
-            };
-            let (versions, is_read_by_compose) = (versions.clone(), *is_read_by_compose);
-            self.state.incoming.insert(
-                path.clone(),
-                Record { stamp, versions, is_read_by_compose, changed_us: now_us },
-            );
-        }
-        self.save()?;
+        self.save_incoming(&update, now_us)?;
         let mut moved: Option<PathBuf> = None;
         for (path, change) in update.changes {
-            let Some((location, before)) = self.inspected.get(&path).cloned() else { continue };
+            let Some((location, is_followed, before)) = self.inspected.get(&path).cloned() else {
+                continue;
+            };
             let read = || paths::stamp(&location).map_err(|it| failed("read", &location, &it));
             let mut stamp = before.clone();
             if change.action != Action::Keep {
@@ -228,7 +218,14 @@ impl Checkout {
                 self.created.extend(before.is_none().then(|| location.clone()));
                 stamp = read()?;
             }
-            let unchanged = self.state.files.get(&path).filter(|it| it.stamp == stamp);
+            // A container goes on seeing a mounted directory that was replaced, even by an equal one.
+            let is_root =
+                is_followed && stamp.as_ref().is_some_and(|it| it.kind == Kind::Directory);
+            let inode = location.metadata().ok().filter(|_| is_root).map(|it| it.ino());
+            let unchanged = self.state.files.get(&path).filter(|it| {
+                content(it.stamp.as_ref()) == content(stamp.as_ref())
+                    && it.inode.is_none_or(|it| Some(it) == inode)
+            });
             // Without earlier records, a later `ctime` may come from a backup or a `chown`, and isn't worth a restart.
             let changed_us = match unchanged {
                 Some(record) => record.changed_us,
@@ -238,12 +235,28 @@ impl Checkout {
             let (versions, is_read_by_compose) = (change.versions, change.is_read_by_compose);
             self.state
                 .files
-                .insert(path, Record { stamp, versions, is_read_by_compose, changed_us });
+                .insert(path, Record { stamp, versions, is_read_by_compose, inode, changed_us });
         }
         let oldest_us = now_us.saturating_sub(DELETION_LIFETIME_US);
         self.state.files.retain(|_, it| it.stamp.is_some() || it.changed_us > oldest_us);
         self.state.revision = Some(update.revision);
         self.state.incoming.clear();
+        self.save()
+    }
+
+    fn save_incoming(&mut self, update: &Update, now_us: i64) -> Result<(), Failure> {
+        for (path, PathUpdate { versions, is_read_by_compose, action }) in &update.changes {
+            let stamp = match action {
+                Action::Keep => continue,
+                Action::Put { stamp, .. } => Some(stamp.clone()),
+                Action::SetAside => None,
+            };
+            let (versions, is_read_by_compose) = (versions.clone(), *is_read_by_compose);
+            self.state.incoming.insert(
+                path.clone(),
+                Record { stamp, versions, is_read_by_compose, inode: None, changed_us: now_us },
+            );
+        }
         self.save()
     }
 
@@ -258,15 +271,13 @@ impl Checkout {
         moved.map(|()| aside).map_err(|it| failed("move", location, &it))
     }
 
-    /// Removes a copy that this command has created. Without a placement, it would let every service start here.
+    /// Removes the paths that this command has created. Without a placement, they would let every service start here.
     pub(super) fn withdraw(&mut self) {
-        let real = paths::resolve(&self.directory);
-        if self.created.iter().any(|it| paths::resolve(it) == real) {
-            let _ = fs::remove_dir_all(real.join(STATE_DIRECTORY));
-            for path in self.created.drain(..).rev() {
-                // A directory stays if it has the override file, or anything else of another origin.
-                let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
-            }
+        let state = self.directory.join(STATE_DIRECTORY);
+        // The directory stays if it has files that were set aside.
+        let own = [state.clone(), state.join(STATE_FILE), state.join(".gitignore")];
+        for path in self.created.drain(..).chain(own).rev() {
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));
         }
     }
 

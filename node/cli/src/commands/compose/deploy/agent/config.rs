@@ -114,6 +114,18 @@ impl Config {
         digest(json!(["configs", "secrets"].map(|kind| self.resources(service, kind))).to_string())
     }
 
+    /// The names of the volumes and the paths on the host that a service can write to.
+    pub(super) fn writable(&self, service: &str) -> BTreeSet<String> {
+        let mounts =
+            self.service(service).get("volumes").and_then(Value::as_array).into_iter().flatten();
+        let writable = mounts.filter(|it| it.get("read_only") != Some(&Value::Bool(true)));
+        let name = |key: &str| self.0.get("volumes")?.get(key)?.get("name")?.as_str();
+        writable
+            .filter_map(|it| it.get("source")?.as_str())
+            .map(|it| unescape(name(it).unwrap_or(it)))
+            .collect()
+    }
+
     /// Whether `up` may pull or build a service's image although it exists.
     pub(super) fn renews_image(&self, service: &str) -> bool {
         let policy = self.service(service).get("pull_policy").and_then(Value::as_str);

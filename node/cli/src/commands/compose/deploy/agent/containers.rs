@@ -7,6 +7,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
+use netnode_api::compose::MountContent;
 use netnode_lifecycle::docker::or_default;
 use serde::Deserialize;
 
@@ -63,6 +64,20 @@ pub(super) struct Config {
 pub(super) struct Mount {
     pub(super) source: PathBuf,
     pub(super) destination: PathBuf,
+    /// The name of a volume.
+    name: Option<String>,
+    #[serde(rename = "RW")]
+    is_writable: bool,
+}
+
+impl Mount {
+    /// The volume's name or the host's path, if the container can write data there.
+    pub(super) fn written(&self) -> Option<String> {
+        let is_data =
+            || self.name.is_some() || MountContent::of_bind(&self.source) == MountContent::Data;
+        (self.is_writable && is_data())
+            .then(|| self.name.clone().unwrap_or_else(|| self.source.display().to_string()))
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -35,10 +35,16 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn prepare(
     request: Preparation,
     copy: &mut Checkout,
-    client: &Client,
+    (client, host_id): (&Client, &str),
     lines: Lines<'_>,
 ) -> Result<Services, Failure> {
     let (project, projects) = (&request.project, client.projects().await?);
+    let own = projects.own_placement(project).cloned().unwrap_or_default();
+    let pending_revision =
+        copy.state.revision.clone().filter(|it| Some(it) != own.revision.as_ref());
+    if pending_revision != own.pending_revision && !own.project.is_empty() {
+        client.store(host_id, &Placement { pending_revision, ..own.clone() }).await?;
+    }
     let is_held_elsewhere = projects
         .remote_holders(project)
         .any(|it| request.services.contains_key(&it.record.service));
@@ -56,17 +62,19 @@ pub(super) async fn prepare(
     let (images, containers) = found?;
     let has_moved = copy.follow(&containers);
     // `docker system prune` removes the networks that no container runs on.
-    let runs = |name| containers.get(name).is_some_and(|it| it.iter().any(Container::is_running));
+    let runs =
+        |name: &String| containers.get(name).is_some_and(|it| it.iter().any(Container::is_running));
     let present = (!request.services.keys().all(runs)).then(docker::networks).transpose()?;
     let has_networks = |config: &Config| {
         present.as_ref().is_none_or(|present| config.networks().all(|it| present.contains_key(it)))
     };
+    let removes_orphans = request.options.iter().any(|it| it == "--remove-orphans");
+    let orphans =
+        containers.keys().filter(|it| runs(it) && !own.services.contains(*it) && !removes_orphans);
+    let orphans: BTreeSet<_> = orphans.cloned().collect();
     let config = if let Some(config) = config.filter(|it| !has_moved && has_networks(it)) {
-        let running = containers.iter().filter(|it| it.1.iter().any(Container::is_running));
-        let placed = projects.own_placement(project).map(|it| &it.services);
-        let orphans =
-            words(running.map(|it| it.0).filter(|it| placed.is_some_and(|all| !all.contains(*it))));
-        if !orphans.is_empty() && !request.options.iter().any(|it| it == "--remove-orphans") {
+        if !orphans.is_empty() {
+            let orphans = words(&orphans);
             lines(format!(
                 "warning: {orphans} should no longer run here. Add `--remove-orphans` to `up`"
             ));
@@ -84,14 +92,20 @@ pub(super) async fn prepare(
             copy.directory().display()
         )));
     }
-    Ok(Services::new(request, config, containers, images))
+    Ok(Services::new(request, config, (containers, orphans), images))
 }
 
 /// A digest of what `netdbctl compose` reads and writes.
 fn prepared(request: &Preparation, copy: &Checkout, projects: &Projects) -> String {
     let own = projects.own_placement(&request.project).cloned().unwrap_or_default();
     let file = fs::read(&own.file).ok().map(digest);
-    let row = Placement { inputs: BTreeMap::new(), revision: None, is_ordered: true, ..own };
+    let row = Placement {
+        inputs: BTreeMap::new(),
+        revision: None,
+        pending_revision: None,
+        is_ordered: true,
+        ..own
+    };
     digest(json!([request.shape, copy.options(), row, file]).to_string())
 }
 
@@ -127,7 +141,7 @@ pub(super) async fn finish(
         }
     }
     if is_complete {
-        row.revision.clone_from(&copy.state.revision);
+        (row.revision, row.pending_revision) = (copy.state.revision.clone(), None);
     }
     if row != *before {
         client.store(host_id, &row).await?;

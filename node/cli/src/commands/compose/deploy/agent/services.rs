@@ -20,7 +20,7 @@ use super::{
     },
     checkout::{Checkout, Started, now_us},
     config::Config,
-    containers::{self, Container, Containers},
+    containers::{self, Container, Containers, Mount},
     output::{self, Lines},
 };
 use crate::{failure::Failure, text::counted};
@@ -43,6 +43,8 @@ pub(super) struct Services {
     pub(super) request: Preparation,
     config: Config,
     containers: Containers,
+    /// The services that go on running although they are no longer placed here.
+    orphans: BTreeSet<String>,
     /// The IDs that the names of the containers' images had at the start.
     images: BTreeMap<String, String>,
     has_stable_hash: Option<bool>,
@@ -56,13 +58,14 @@ impl Services {
     pub(super) fn new(
         request: Preparation,
         config: Config,
-        containers: Containers,
+        (containers, orphans): (Containers, BTreeSet<String>),
         images: BTreeMap<String, String>,
     ) -> Self {
         Self {
             request,
             config,
             containers,
+            orphans,
             images,
             has_stable_hash: None,
             handled: BTreeMap::new(),
@@ -253,6 +256,20 @@ impl Services {
     }
 
     fn refusal(&self, service: &str) -> Option<String> {
+        let writable = self.config.writable(service);
+        let shares = |it: &Container| {
+            it.is_running()
+                && it.mounts.iter().filter_map(Mount::written).any(|it| writable.contains(&it))
+        };
+        let mut writers = self.orphans.iter().filter(|it| self.of(it).iter().any(shares));
+        if let Some(old) =
+            writers.next().filter(|_| !self.of(service).iter().any(Container::is_running))
+        {
+            return Some(format!(
+                "the container of the former service {old} still writes to its data. To remove that container, add \
+                 `--remove-orphans`"
+            ));
+        }
         // `create` would also replace the container of an optional dependency that must stay as it is.
         let needed = self.config.all_dependencies(service).into_iter();
         let mut left = needed
