@@ -94,10 +94,10 @@ impl Projects {
     pub fn placed_services(&self) -> PlacedServices {
         let mut all = Vec::new();
         for placement in &self.placements {
-            let (files, is_starting) =
-                (self.files_on(placement), self.is_starting(&placement.record.project));
+            let (files, start) =
+                (self.files_on(placement), self.start_of(&placement.record.project));
             let services = placement.record.services.iter();
-            all.extend(services.map(|it| self.judge(placement, it, files, is_starting)));
+            all.extend(services.map(|it| self.judge(placement, it, files, start)));
         }
         let key = |it: &PlacedService| (it.project.clone(), it.service.clone(), it.host.clone());
         all.sort_by_cached_key(|it| key(&it.shown));
@@ -110,7 +110,7 @@ impl Projects {
         placement: &'a OnHost<Placement>,
         service: &str,
         files: Files,
-        is_project_starting: bool,
+        start: Start,
     ) -> Judged<'a> {
         let (row, silence) = (self.activity_on(placement), self.silence_of(placement));
         let activity = row.and_then(|it| it.services.get(service));
@@ -137,15 +137,16 @@ impl Projects {
             _ if silence.is_some() || activity.is_none() => (RunState::Unknown, Severity::Ok),
             (_, RunState::NoContainer) if is_awaited => (last, Severity::Note),
             // Compose creates all containers first, stops those that they replace, and then waits for dependencies.
-            _ if is_project_starting && groups.iter().any(|it| it.state == RunState::Created) => {
-                (RunState::Created, Severity::Ok)
-            }
+            _ if start > Start::None && groups.iter().any(|it| it.state == RunState::Created) => (
+                RunState::Created,
+                if start == Start::Recent { Severity::Ok } else { Severity::Note },
+            ),
             (_, RunState::Healthy | RunState::Running | RunState::Starting | RunState::Unknown) => {
                 (last, Severity::Ok)
             }
             (_, RunState::Paused) => (last, Severity::Note),
             // Compose stops the dependents of a service that it recreates, if they have `restart: true`.
-            (_, RunState::Stopped) if is_project_starting => (last, Severity::Note),
+            (_, RunState::Stopped) if start == Start::Recent => (last, Severity::Note),
             _ => (last, Severity::Fault),
         };
         let is_left_over = placement.record.optional.contains(service)
@@ -184,24 +185,6 @@ impl Projects {
         of_host.map(|it| &it.record).find(|it| it.project == placement.record.project)
     }
 
-    /// Whether `up` may still be starting the project, or waiting for a health check or a job, on any host.
-    fn is_starting(&self, project: &str) -> bool {
-        let mut placements = self.placements.iter().filter(|it| it.record.project == project);
-        placements.any(|placement| {
-            let row = self.activity_on(placement).filter(|it| !it.lacks_docker);
-            let row = row.filter(|_| self.silence_of(placement).is_none());
-            row.iter().flat_map(|it| &it.services).any(|(name, service)| {
-                let is_job = placement.record.jobs.contains(name);
-                let mut states = service.containers.iter().map(|it| it.state);
-                states.any(|it| match it {
-                    RunState::Starting => true,
-                    RunState::Created => service.is_awaited,
-                    _ => is_job && it.is_running(),
-                })
-            })
-        })
-    }
-
     fn files_on(&self, placement: &OnHost<Placement>) -> Files {
         let all = self.placements.iter().filter(|it| it.record.project == placement.record.project);
         let all: Vec<_> = all
@@ -217,6 +200,33 @@ impl Projects {
             Some(_) => Files::Current,
         }
     }
+
+    fn start_of(&self, project: &str) -> Start {
+        let placements = self.placements.iter().filter(|it| it.record.project == project);
+        let starts = placements.filter(|it| self.silence_of(it).is_none()).flat_map(|placement| {
+            let row = self.activity_on(placement).filter(|it| !it.lacks_docker);
+            row.into_iter().flat_map(|it| &it.services).flat_map(|(name, service)| {
+                let is_job = placement.record.jobs.contains(name);
+                service.containers.iter().map(move |it| match it.state {
+                    RunState::Created if service.is_awaited => Start::Recent,
+                    RunState::Starting => Start::Waiting,
+                    state if is_job && state.is_running() => Start::Waiting,
+                    _ => Start::None,
+                })
+            })
+        });
+        starts.max().unwrap_or(Start::None)
+    }
+}
+
+/// Whether `up` may still be starting a project, on any host.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Start {
+    None,
+    /// A health check or a job has not ended, which has no time limit.
+    Waiting,
+    /// A container has just been created.
+    Recent,
 }
 
 /// The state and exit code that the host has last reported.

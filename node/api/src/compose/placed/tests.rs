@@ -137,11 +137,20 @@ fn a_service_that_was_just_placed_or_is_being_recreated_is_no_fault() {
     let mut all = on_b(&[("db", &[Created, Stopped])]);
     db(&mut all).is_awaited = true;
     assert_eq!(first(&all), (Created, Severity::Ok));
-    for (job, severity) in [(Running, Severity::Ok), (Finished, Severity::Fault)] {
+    for (job, severity) in [(Running, Severity::Note), (Finished, Severity::Fault)] {
         let mut all = on_b(&[("db", &[Created])]);
         place(&mut all, "a", &[("job", &[job])]);
         assert_eq!(first(&all), (Created, severity));
     }
+}
+
+#[test]
+fn a_job_that_hangs_does_not_excuse_a_stopped_service() {
+    let mut all = on_b(&[("db", &[Stopped])]);
+    place(&mut all, "a", &[("job", &[Running]), ("web", &[Created])]);
+    assert_eq!(first(&all), (Stopped, Severity::Fault));
+    all.activity[1].record.services.get_mut("web").unwrap().is_awaited = true;
+    assert_eq!(first(&all), (Stopped, Severity::Note));
 }
 
 #[test]

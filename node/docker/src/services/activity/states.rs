@@ -140,10 +140,13 @@ impl Service<'_> {
         ended: SystemTime,
     ) -> bool {
         if of.state.status == "restarting" {
-            return is_recent(started, MAX_CRASH_RUN, ended);
+            return is_recent(started, longest_crash_run(Some(of.state.exit_code)), ended);
         }
         let was_looping = self.group_before(RunState::Restarting).map(|_| Duration::ZERO);
-        let run = runs.crash_run().filter(|_| of.restart_count > 1).or(was_looping);
+        let run = runs
+            .crash_run()
+            .filter(|it| of.restart_count > 1 && *it < longest_crash_run(runs.last_exit_code()))
+            .or(was_looping);
         of.restart_count > 0
             && run.is_some_and(|it| is_recent(started, MIN_STABLE_RUN.max(it * 2), self.now))
     }
@@ -156,7 +159,17 @@ impl Service<'_> {
         started: SystemTime,
         ended: SystemTime,
     ) -> RunState {
-        let by_itself = if of.state.exit_code == 0 { RunState::Finished } else { RunState::Exited };
+        // A server that is told to shut down, for example by `redis-cli`, has not finished a job.
+        let is_server = |it: &ContainerGroup| {
+            it.state == RunState::Healthy || (it.state, it.exit_code) == (RunState::Exited, Some(0))
+        };
+        let has_run_long = runs.has_exit_after(started) && !is_recent(started, MAX_JOB_RUN, ended);
+        let is_server = !self.is_job && (has_run_long || self.before.iter().any(is_server));
+        let by_itself = if of.state.exit_code == 0 && !is_server {
+            RunState::Finished
+        } else {
+            RunState::Exited
+        };
         if !of.state.error.is_empty() {
             return RunState::Exited;
         }
@@ -180,6 +193,11 @@ impl Service<'_> {
     fn group_before(&self, state: RunState) -> Option<&ContainerGroup> {
         self.before.iter().find(|it| it.state == state)
     }
+}
+
+/// A container that exits with code 0 after a stable run is a periodic task.
+fn longest_crash_run(exit_code: Option<i64>) -> Duration {
+    if exit_code == Some(0) { MIN_STABLE_RUN } else { MAX_CRASH_RUN }
 }
 
 /// Whether two times are less than `limit` apart. The clock may have been set back in between.

@@ -130,14 +130,30 @@ fn a_crash_loop_causes_no_further_writes_and_ends_with_a_longer_run() {
 }
 
 #[test]
-fn a_container_that_restarts_once_an_hour_is_not_in_a_crash_loop() {
-    let mut host = Host::default();
-    for restarts in 0..4 {
-        let at_s = 100 + restarts * 3601;
-        host.start(at_s, restarts);
-        assert_eq!(host.state(at_s), RunState::Running);
-        host.exit(at_s + 3600, "restarting", 0);
-        assert_eq!(host.state(at_s + 3600), RunState::Starting);
+fn a_periodic_task_is_not_in_a_crash_loop() {
+    for run_s in [15, 3600] {
+        let mut host = Host::default();
+        for restarts in 0..4 {
+            let at_s = 100 + restarts * (run_s + 1);
+            host.start(at_s, restarts);
+            assert_eq!(host.state(at_s), RunState::Running);
+            host.exit(at_s + run_s, "restarting", 0);
+            assert_eq!(host.state(at_s + run_s), RunState::Starting);
+        }
+    }
+}
+
+#[test]
+fn a_server_that_shuts_itself_down_is_not_a_finished_job() {
+    for (health, run_s) in [("healthy", 5), ("none", 5000)] {
+        let mut host = Host::default();
+        host.start(100, 0);
+        host.container.as_mut().unwrap()["State"]["Health"] = json!({ "Status": health });
+        host.update(101);
+        host.exit(100 + run_s, "exited", 0);
+        assert_eq!(host.state(9000), RunState::Exited, "{health}");
+        host.runs = Runs::default();
+        assert_eq!(host.state(9001), RunState::Exited, "{health}");
     }
 }
 

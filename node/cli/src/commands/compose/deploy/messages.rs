@@ -169,7 +169,8 @@ pub(super) enum Outcome {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) outcome: Outcome,
-    /// The time since the service was replaced or got new files. Unlike a date, it means the same on every host.
+    /// How long before the request the service was replaced or got new files. Unlike a date, that means the same on
+    /// every host.
     pub(super) age_us: Option<i64>,
 }
 

@@ -167,7 +167,7 @@ impl Deployment<'_> {
     /// Gives every idle host its next step, until none has one.
     fn start(&mut self, io: &mut Io<'_>) {
         self.unreachable.keys().for_each(|it| self.order.lose(it));
-        let began = Instant::now();
+        let (began, mut asked_us) = (Instant::now(), BTreeMap::new());
         let now_us = || i64::try_from(began.elapsed().as_micros()).unwrap_or(i64::MAX);
         loop {
             for Host { id, .. } in self.hosts {
@@ -179,6 +179,7 @@ impl Deployment<'_> {
                 let awaited = self.order.on(id).filter(|it| *it.1 == Phase::Awaited);
                 let awaited: BTreeSet<_> = awaited.map(|it| it.0.clone()).collect();
                 if !batch.is_empty() {
+                    asked_us.insert(id, now_us());
                     self.links.send(id, &Request::Start(batch));
                 } else if !awaited.is_empty() {
                     self.links.send(id, &Request::Await(awaited));
@@ -188,7 +189,10 @@ impl Deployment<'_> {
                 None => return,
                 Some((host, Reply::Outcomes(outcomes))) => {
                     for (service, Report { outcome, age_us }) in outcomes {
-                        self.order.record_replacement(&service, age_us.map(|it| now_us() - it));
+                        self.order.record_replacement(
+                            &service,
+                            asked_us.get(&host).zip(age_us).map(|(asked, age)| asked - age),
+                        );
                         let state = progress(&outcome, self.order.goal(&service));
                         tell(io, &format!("{}: {service} {state}", self.links.name(&host)));
                         self.order.record(&service, &host, &outcome);

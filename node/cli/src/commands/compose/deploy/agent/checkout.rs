@@ -53,6 +53,8 @@ pub(super) struct State {
     /// A digest of the inputs and results of the last `netdbctl compose`.
     pub(super) prepared: String,
     pub(super) started: BTreeMap<String, Started>,
+    /// When a deployment has last restarted each service.
+    pub(super) restarted_us: BTreeMap<String, i64>,
 }
 
 /// A service as Compose has last left it.

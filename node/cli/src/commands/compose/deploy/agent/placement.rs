@@ -129,6 +129,7 @@ pub(super) async fn finish(
     }
     let Some(before) = projects.own_placement(project) else { return Ok(()) };
     copy.state.started.retain(|name, _| before.services.contains(name));
+    copy.state.restarted_us.retain(|name, _| before.services.contains(name));
     copy.save()?;
     let mut row = Placement { is_ordered: true, ..before.clone() };
     // The override file is right for the files that were sent, even if it didn't have to be written again.

@@ -33,8 +33,6 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a service's clients wait for netnode to announce it. A copy of a service is never announced.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
-/// An age shrinks by its time in transit, which must not make an earlier change look newer than a later start.
-const TRANSIT_MARGIN_US: i64 = 1_000_000;
 
 /// The reason for each service that has failed.
 type Failures<'a> = BTreeMap<&'a String, String>;
@@ -92,6 +90,8 @@ impl Services {
         });
         let stale: Vec<_> = stale.map(|it| it.0).collect();
         if !stale.is_empty() {
+            copy.state.restarted_us.extend(stale.iter().map(|it| ((*it).clone(), now_us())));
+            copy.save()?;
             let mut restart = copy.compose();
             if let Err(why) =
                 output::step(restart.args(["restart", "--no-deps", "--"]).args(&stale), lines)
@@ -118,8 +118,7 @@ impl Services {
         }
         self.wait_until_announced(outcomes.keys(), client).await?;
         let report = |(name, outcome): (String, Outcome)| {
-            let is_replaced = matches!(outcome, Outcome::Recreated | Outcome::Restarted);
-            let age_us = if is_replaced { Some(0) } else { self.age_us(&name, copy) };
+            let age_us = self.replaced_us(&name, copy).map(|it| began_us - it);
             (name, Report { outcome, age_us })
         };
         Ok(outcomes.into_iter().map(report).collect())
@@ -212,11 +211,13 @@ impl Services {
         records.map(|it| it.1.changed_us).max()
     }
 
-    /// The time since a service was last created, or got new files.
-    fn age_us(&self, service: &str, copy: &Checkout) -> Option<i64> {
+    /// When a service was last created, restarted by a deployment, or given new files.
+    fn replaced_us(&self, service: &str, copy: &Checkout) -> Option<i64> {
         let created_us = self.of(service).iter().filter_map(Container::created_us).max();
-        let age_us = now_us() - created_us.max(self.files_changed_us(service, copy))?;
-        (age_us >= 0).then_some(age_us + TRANSIT_MARGIN_US)
+        let restarted_us = copy.state.restarted_us.get(service).copied();
+        let all = [created_us, restarted_us, self.files_changed_us(service, copy)];
+        // The clock may have been set back.
+        all.into_iter().flatten().filter(|it| *it <= now_us()).max()
     }
 
     /// Lets Compose create, recreate and start the services that may need it.
