@@ -83,7 +83,8 @@ fn a_config_or_secret_file_is_a_tie_only_if_a_service_writes_it() {
 
 #[test]
 fn the_same_files_are_a_tie_under_another_name() {
-    let directory = tempfile::tempdir().unwrap();
+    // A directory below `/dev/shm` would be a system path.
+    let directory = tempfile::tempdir_in("/tmp").unwrap();
     std::os::unix::fs::symlink(directory.path(), directory.path().join("link")).unwrap();
     let path = |name| directory.path().join(name).display().to_string();
     for (written, read, count) in [
