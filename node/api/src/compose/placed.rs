@@ -79,7 +79,7 @@ pub enum Files {
     Different,
 }
 
-/// What is known about a service on a host, beyond [`PlacedService`].
+/// The facts about a service on a host, beyond [`PlacedService`].
 struct Judged<'a> {
     placement: &'a OnHost<Placement>,
     shown: PlacedService,

@@ -104,8 +104,21 @@ pub(super) fn project_directories() -> Result<BTreeSet<(String, PathBuf)>, Failu
 pub(super) fn container_ids(project: &str) -> Result<Vec<String>, Failure> {
     let of_project = format!("label={COMPOSE_PROJECT}={project}");
     let regular = "label=com.docker.compose.oneoff=False";
-    let ids = run(&["ps", "--all", "--quiet", "--filter", &of_project, "--filter", regular])?;
+    let ids = run(&[
+        "ps",
+        "--all",
+        "--quiet",
+        "--no-trunc",
+        "--filter",
+        &of_project,
+        "--filter",
+        regular,
+    ])?;
     Ok(ids.lines().map(String::from).collect())
+}
+
+pub(super) fn compose_version() -> Result<String, Failure> {
+    run(&["compose", "version", "--short"])
 }
 
 pub(super) fn networks() -> Result<Networks, Failure> {

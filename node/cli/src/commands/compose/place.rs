@@ -66,8 +66,7 @@ pub(super) async fn prepare(
         return Ok(None);
     }
     let Some(services) = services else { return Ok(None) };
-    assignment::check_version(&docker::run(&["compose", "version", "--short"])?)
-        .map_err(Failure::Failed)?;
+    assignment::check_version(&docker::compose_version()?).map_err(Failure::Failed)?;
     assignment::check_services(facts, &services, plan);
     plan.obstacles.extend(assignment::check_same_project(facts));
     if request.is_none() {

@@ -87,6 +87,8 @@ pub(super) struct Inventory {
     /// The value of `COMPOSE_PROFILES`, if it was requested and the copy has an environment file.
     pub(super) profiles: Option<BTreeSet<String>>,
     pub(super) revision: Option<Revision>,
+    /// The last [shape](Preparation::shape) that the host has accepted.
+    pub(super) shape: String,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]

@@ -32,7 +32,8 @@ pub(in crate::commands::compose) fn run(
     let host = with_request(cluster.find(&stack.project.name, name)?, request, &stack)?;
     let id = host.id.clone();
     let hosts: Vec<_> = cluster.own(&stack.project.name).into_iter().chain([host]).collect();
-    let mut updates = send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
+    let (mut updates, _) =
+        send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
     let stop_if_failed = |unreachable: &mut Unreachable| {
         unreachable.pop_first().map_or(Ok(()), |it| Err(Failure::Failed(it.1)))
     };

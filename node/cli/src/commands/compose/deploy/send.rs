@@ -25,13 +25,14 @@ const MAX_NAMED_FILES: usize = 5;
 /// The hosts that a command can't use, with the reasons, by ID.
 pub(super) type Unreachable = BTreeMap<String, String>;
 
-/// Compares the hosts' copies with this one, and returns the update for each. `hosts` begins with this host.
+/// Compares the hosts' copies with this one, and returns the update for each, and the shape that this host has last
+/// accepted. `hosts` begins with this host.
 pub(super) fn check(
     (stack, cluster): (&Stack, &Cluster),
     hosts: &[Host],
     (links, unreachable): (&mut Links, &mut Unreachable),
     io: &mut Io<'_>,
-) -> Result<BTreeMap<String, Update>, Failure> {
+) -> Result<(BTreeMap<String, Update>, String), Failure> {
     let mut inventories = BTreeMap::<_, Inventory>::new();
     let (own, others) = hosts.split_first().ok_or(Failure::Stopped)?;
     unreachable.extend(links.connect(hosts, io));
@@ -75,7 +76,7 @@ pub(super) fn check(
         update.revision = revision.clone();
         add_contents(stack, update)?;
     }
-    Ok(updates)
+    Ok((updates, local.shape))
 }
 
 fn add_contents(stack: &Stack, update: &mut Update) -> Result<(), Failure> {

@@ -27,7 +27,7 @@ pub(super) struct Shipment {
     /// The update of each host, by ID. They still lack the revision and the files' contents.
     pub(super) updates: BTreeMap<String, Update>,
     pub(super) obstacles: Vec<String>,
-    /// What is not sent, and why.
+    /// The paths that are not sent, with the reasons.
     pub(super) notes: BTreeSet<String>,
     /// Whether a file has changed since this host last took part in a command.
     pub(super) is_new: bool,

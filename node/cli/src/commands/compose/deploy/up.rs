@@ -64,12 +64,13 @@ pub(in crate::commands::compose) fn run(
     };
     let order = Order::new(&stack.project, (roots, &enabled), hosts_of);
     let mut unreachable = Unreachable::new();
-    let updates = send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
+    let (updates, accepted) =
+        send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
     let mut deployment = Deployment { stack: &stack, hosts: &hosts, links, order, unreachable };
     if options.dry_run {
         deployment.rehearse(&updates, io);
     } else {
-        deployment.prepare(updates, up, io)?;
+        deployment.prepare((updates, &accepted), up, io)?;
         deployment.start(io);
         deployment.finish(&enabled, io);
     }
@@ -112,15 +113,14 @@ impl Deployment<'_> {
     /// Writes the files, and updates each host's networks and override file.
     fn prepare(
         &mut self,
-        mut updates: BTreeMap<String, Update>,
+        (mut updates, accepted): (BTreeMap<String, Update>, &str),
         up: &Up,
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
         let shape = digest(format!("{:?}", self.stack.project));
         let (own, others) = self.hosts.split_at(1);
-        // Files that this host refuses are not sent. Without changed files, all hosts can work at once.
-        let has_changes = updates.values().any(|it| send::summary(it).is_some());
-        for group in if has_changes { vec![own, others] } else { vec![self.hosts] } {
+        // Files that this host refuses are not sent. It won't refuse a shape that it has accepted before.
+        for group in if shape == accepted { vec![self.hosts] } else { vec![own, others] } {
             let updates = group.iter().filter_map(|it| updates.remove_entry(&it.id));
             send::write(updates, (&mut self.links, &mut self.unreachable), io);
             for host in group.iter().filter(|it| it.is_placed) {

@@ -94,7 +94,7 @@ impl Found {
 pub(super) enum Verdict {
     Same,
     Replace,
-    /// Somebody has changed the target's file, or has put it there.
+    /// The target's file was edited or created independently of the sender's.
     Edited,
     /// The target's version descends from the sender's.
     Newer,

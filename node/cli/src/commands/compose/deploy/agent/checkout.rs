@@ -52,6 +52,8 @@ pub(super) struct State {
     incoming: BTreeMap<PathBuf, Record>,
     /// A digest of the inputs and results of the last `netdbctl compose`.
     pub(super) prepared: String,
+    /// The last shape that this host has accepted.
+    pub(super) shape: String,
     pub(super) started: BTreeMap<String, Started>,
     /// When a deployment has last restarted each service.
     pub(super) restarted_us: BTreeMap<String, i64>,
@@ -90,7 +92,11 @@ impl Checkout {
         let directory = if is_same { &request.sender_directory } else { &request.directory };
         let mut state = read_state(&real)?;
         let (saved, mut incoming) = (state.clone(), std::mem::take(&mut state.incoming));
-        let mut inventory = Inventory { revision: state.revision.clone(), ..Inventory::default() };
+        let mut inventory = Inventory {
+            revision: state.revision.clone(),
+            shape: state.shape.clone(),
+            ..Inventory::default()
+        };
         let mut inspected = BTreeMap::new();
         let recorded = saved.files.keys().chain(saved.incoming.keys()).map(|it| (it, &false));
         for (path, is_followed) in recorded.chain(&request.paths).collect::<BTreeMap<_, _>>() {

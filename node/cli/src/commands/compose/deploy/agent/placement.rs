@@ -42,6 +42,7 @@ pub(super) async fn prepare(
     let own = projects.own_placement(project).cloned().unwrap_or_default();
     let pending_revision =
         copy.state.revision.clone().filter(|it| Some(it) != own.revision.as_ref());
+    let version = pending_revision.is_some().then(|| thread::spawn(docker::compose_version));
     if pending_revision != own.pending_revision && !own.project.is_empty() {
         client.store(host_id, &Placement { pending_revision, ..own.clone() }).await?;
     }
@@ -92,7 +93,10 @@ pub(super) async fn prepare(
             copy.directory().display()
         )));
     }
-    Ok(Services::new(request, config, (containers, orphans), images))
+    copy.state.shape.clone_from(&request.shape);
+    let mut services = Services::new(request, config, (containers, orphans), images);
+    services.version = version;
+    Ok(services)
 }
 
 /// A digest of what `netdbctl compose` reads and writes.

@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     process::Command,
+    thread::JoinHandle,
     time::Duration,
 };
 
@@ -15,7 +16,10 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     super::{
-        super::{assignment::version_of, docker},
+        super::{
+            assignment::version_of,
+            docker::{self, compose_version},
+        },
         messages::{Outcome, Preparation, Report},
     },
     checkout::{Checkout, Started, now_us},
@@ -45,6 +49,8 @@ pub(super) struct Services {
     orphans: BTreeSet<String>,
     /// The IDs that the names of the containers' images had at the start.
     images: BTreeMap<String, String>,
+    /// The output of [`compose_version`], if it was requested in advance.
+    pub(super) version: Option<JoinHandle<Result<String, Failure>>>,
     has_stable_hash: Option<bool>,
     /// The services that this command has brought up to date, each with whether that has started a container.
     handled: BTreeMap<String, bool>,
@@ -65,6 +71,7 @@ impl Services {
             containers,
             orphans,
             images,
+            version: None,
             has_stable_hash: None,
             handled: BTreeMap::new(),
             reminded: Instant::now(),
@@ -98,7 +105,7 @@ impl Services {
             {
                 failed.extend(stale.iter().map(|it| (*it, why.clone())));
             }
-            self.refresh()?;
+            self.refresh(&stale)?;
         }
         let mut outcomes = BTreeMap::new();
         for (name, before) in before {
@@ -229,7 +236,8 @@ impl Services {
     ) -> Result<Failures<'a>, Failure> {
         names.retain(|it| !self.is_current(it, copy));
         if !names.is_empty() && self.has_stable_hash.is_none() {
-            let version = version_of(&docker::run(&["compose", "version", "--short"])?);
+            let asked = self.version.take().and_then(|it| it.join().ok());
+            let version = version_of(&asked.unwrap_or_else(compose_version)?);
             self.has_stable_hash = Some(version.is_none_or(|it| it >= FIRST_WITH_STABLE_HASH));
         }
         let mut failed: Failures<'_> =
@@ -300,27 +308,34 @@ impl Services {
             command.args(&self.request.options).args(option).arg("--").args(names),
             lines,
         );
-        self.refresh()?;
+        self.refresh(names)?;
         // With `--pull` or `--build`, `create` may also have replaced the container of a dependency.
-        let earlier = self
-            .handled
-            .keys()
-            .flat_map(|it| self.of(it))
-            .filter(|it| it.state.status == "created");
-        let own = names.iter().flat_map(|it| self.of(it));
+        let is_in = |name: &String, states: &[&str]| {
+            self.of(name).iter().any(|it| states.contains(&&*it.state.status))
+        };
+        let earlier = self.handled.keys().filter(|it| is_in(it, &["created"]));
         let own =
-            own.filter(|it| done.is_ok() && matches!(&*it.state.status, "created" | "exited"));
-        let stopped: Vec<_> = earlier.chain(own).map(|it| &it.id).collect();
+            names.iter().copied().filter(|it| done.is_ok() && is_in(it, &["created", "exited"]));
+        let stopped: Vec<_> =
+            earlier.chain(own).flat_map(|it| self.of(it)).map(|it| it.id.clone()).collect();
         if !starts && !stopped.is_empty() {
+            // Docker leaves a running replica alone.
             done = done
-                .and(output::step(Command::new("docker").arg("start").args(stopped), &mut drop));
-            self.refresh()?;
+                .and(output::step(Command::new("docker").arg("start").args(&stopped), &mut drop));
+            self.containers.extend(containers::inspect(stopped.iter())?);
         }
         Ok(done)
     }
 
-    fn refresh(&mut self) -> Result<(), Failure> {
-        self.containers = containers::of_project(&self.request.project)?;
+    /// Reads the containers of these services again, and all new containers.
+    fn refresh(&mut self, names: &[&String]) -> Result<(), Failure> {
+        let mut ids = BTreeSet::from_iter(docker::container_ids(&self.request.project)?);
+        for (name, known) in &mut self.containers {
+            known.retain(|it| !names.contains(&name) && ids.remove(&it.id));
+        }
+        for (name, found) in containers::inspect(ids.iter())? {
+            self.containers.entry(name).or_default().extend(found);
+        }
         Ok(())
     }
 
