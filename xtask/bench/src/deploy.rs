@@ -54,7 +54,7 @@ async fn measure(rounds: u16) -> Result<Vec<Line>> {
     let mut engines = engines.context("this machine can't run Docker on Debian 13")?;
     engines.cluster.nodes.iter_mut().for_each(|it| it.add_flags(LAN_PROFILE));
     engines.connect_by_ssh().await?;
-    let [host, _] = &engines.machines[..] else { bail!("two hosts are required") };
+    let [host, peer] = &engines.machines[..] else { bail!("two hosts are required") };
     let mut lines = Vec::new();
     for (layers, width, names) in STACKS {
         let directories = SIDES.map(|(side, _)| format!("{side}{width}"));
@@ -95,6 +95,9 @@ async fn measure(rounds: u16) -> Result<Vec<Line>> {
             lines.push(line.beside(plain, "Compose on one host, same run"));
         }
     }
+    let logins: Result<Vec<_>> =
+        (0..rounds).map(|_| time(host, ".", &format!("ssh {} true", peer.host.address))).collect();
+    lines.push(Line::new("SSH login", Unit::Microseconds, &logins?));
     Ok(lines)
 }
 
