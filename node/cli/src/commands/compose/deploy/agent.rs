@@ -9,6 +9,7 @@ mod output;
 mod paths;
 mod placement;
 mod services;
+mod tree;
 
 use std::{
     env,
