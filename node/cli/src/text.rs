@@ -171,8 +171,8 @@ pub(crate) fn time_until(us: u64) -> String {
 }
 
 /// Bytes in a unit that keeps the number short.
-pub(crate) fn size(bytes: usize) -> String {
-    let units = [(1_usize << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [(1_u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.iter().find(|(unit, _)| bytes >= *unit) {
         Some((unit, name)) => format!("{}.{}{name}", bytes / unit, bytes % unit * 10 / unit),
         None => format!("{bytes}B"),

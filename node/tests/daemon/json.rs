@@ -33,12 +33,13 @@ const EVICTIONS: [&str; 3] = ["authority create", "authority import", "authority
 const WIREGUARD: [&str; 4] = ["wireguard on", "device add", "device update", "device rm"];
 
 /// Commands that need Docker: the modules `vendor_networks`, `placement` and `deploy` of the engine tests run them.
-const COMPOSE: [&str; 10] = [
+const COMPOSE: [&str; 11] = [
     "compose",
     "compose agent",
     "compose allow-copies",
     "compose exec",
     "compose logs",
+    "compose move",
     "compose place",
     "compose promote",
     "compose ps",

@@ -101,7 +101,7 @@ impl Projects {
         }
         let key = |it: &PlacedService| (it.project.clone(), it.service.clone(), it.host.clone());
         all.sort_by_cached_key(|it| key(&it.shown));
-        let problems = problems::describe(&all);
+        let problems = problems::describe(&all, self.unfinished_moves());
         PlacedServices { services: all.into_iter().map(|it| it.shown).collect(), problems }
     }
 

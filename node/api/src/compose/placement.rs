@@ -9,7 +9,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{HostRow, OnHost, Projects};
+use super::{HostRow, Move, OnHost, Projects};
 
 /// The services of a project that the user has placed on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -43,6 +43,9 @@ pub struct Placement {
     /// A later version that the host has received, but whose services have not all started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pending_revision: Option<Revision>,
+    /// The unfinished `netdbctl compose move` of which the host is the source or the target.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moving: Option<Move>,
 }
 
 /// A version of a project's files. It is not derived from their content, so it reveals nothing about a secret.
@@ -77,6 +80,12 @@ impl Projects {
     pub fn own_placement(&self, project: &str) -> Option<&Placement> {
         let mut own = self.placements.iter().filter(|it| it.is_self).map(|it| &it.record);
         own.find(|it| it.project == project)
+    }
+
+    /// Whether the user starts a project with `netdbctl compose up`.
+    pub fn is_ordered(&self, project: &str) -> bool {
+        let mut all = self.placements.iter().filter(|it| it.record.project == project);
+        all.any(|it| it.record.is_ordered || it.record.revision.is_some())
     }
 
     /// The hosts on which a service is placed.

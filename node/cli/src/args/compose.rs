@@ -73,6 +73,9 @@ pub(crate) enum ComposeCommand {
     /// Send the project's files to its hosts, and start all services in order
     #[command(after_help = crate::help::compose::UP)]
     Up(Up),
+    /// Move a service with its data to another host
+    #[command(after_help = crate::help::compose::MOVE)]
+    Move(MoveService),
     /// List the services of all hosts
     #[command(after_help = crate::help::compose::PS)]
     Ps,
@@ -87,7 +90,7 @@ pub(crate) enum ComposeCommand {
     /// Answer the requests that another host's netdbctl sends over SSH
     #[command(after_help = crate::help::compose::AGENT)]
     Agent {
-        /// An encoded `exec` request, instead of requests on standard input
+        /// `root` to require root's privileges, or an encoded `exec` request
         request: Option<String>,
     },
 }
@@ -110,6 +113,20 @@ pub(crate) struct Up {
     /// Leave the containers running in the background, as always
     #[arg(long, short)]
     detach: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MoveService {
+    /// Service name in the Compose file
+    pub(crate) service: String,
+    /// The host that is to run the service
+    pub(crate) host: String,
+    /// Directory for that host's first copy of the project (default: the same path as here)
+    #[arg(long, value_name = "PATH")]
+    pub(crate) directory: Option<String>,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(crate) yes: bool,
 }
 
 #[derive(Debug, Args)]

@@ -8,6 +8,7 @@ mod differences;
 mod docker;
 mod held;
 mod model;
+mod move_guards;
 mod override_file;
 mod pins;
 mod place;
@@ -18,7 +19,10 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use netnode_api::{
     client::{Client, ClientError},
@@ -59,6 +63,9 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     let project = || project_name(&options, &cluster);
     match &options.command {
         Some(ComposeCommand::Up(up)) => deploy::up::run((&options, up), (client, &cluster), io),
+        Some(ComposeCommand::Move(request)) => {
+            deploy::moves::run((&options, request), (client, cluster), io).await
+        }
         Some(ComposeCommand::Ps) => ps::run(&project()?, &cluster.projects, options.json, io),
         Some(ComposeCommand::Logs(logs)) => {
             deploy::logs::run((&project()?, logs, options.json), (client, &cluster), io)
@@ -72,10 +79,14 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
         Some(ComposeCommand::Place(request)) => {
             match request.host.as_deref().filter(|it| !cluster.is_self(it)) {
                 Some(host) => deploy::place::run((&options, request, host), (client, &cluster), io),
+                None if request.directory.is_some() => Err(Failure::Usage(
+                    "--directory is only for another host. Run this command in the project's directory".into(),
+                )),
                 None => update(&options, Some(request), (client, cluster.projects), io).await,
             }
         }
         Some(ComposeCommand::Change(change)) => {
+            move_guards::check_change(&cluster.projects, change, project)?;
             let result = change::run(client, &options, change, &cluster.projects).await?;
             if options.json {
                 print_json(io, &json!({ "result": result }))
@@ -124,6 +135,7 @@ async fn update(
     let request = request.map(|it| assignment::with_earlier_options(&facts, it));
     let request = request.as_ref();
     let services = assignment::choose(&facts, request)?;
+    move_guards::check_placement(&facts.projects, &facts.project.name, services.as_ref())?;
     facts.place_command =
         services.as_ref().map(|it| assignment::command(&facts.project, it, request));
     let mut plan = facts.plan();
@@ -353,6 +365,12 @@ fn print_hosts(
         return Ok(());
     }
     print(io, &format!("  netdbctl {compose} place SERVICE... && docker {compose} up -d"))
+}
+
+/// The time in microseconds since the Unix epoch.
+fn now_us() -> i64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    now.as_micros().try_into().unwrap_or(i64::MAX)
 }
 
 fn print(io: &mut Io<'_>, line: &str) -> Result<(), Failure> {

@@ -251,7 +251,7 @@ fn print_links(io: &mut Io<'_>, debug: &Debug, wide: bool) -> Result<(), Failure
             Cell::new(host_name(&link.node)),
             Cell::new(link.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),
             Cell::new(link.queued.to_string()),
-            Cell::new(text::size(link.bytes)),
+            Cell::new(text::size(link.bytes as u64)),
             Cell::new(link.in_flight.to_string()),
             Cell::new(link.window.to_string()),
             Cell::new(link.late.to_string()),

@@ -119,7 +119,7 @@ fn print_config(
 
 fn cells(device: &ApiDevice) -> Vec<Cell> {
     let age = |seconds: u64| format!("{} ago", text::age(seconds.saturating_mul(1000)));
-    let size = |bytes: u64| Cell::new(text::size(bytes.try_into().unwrap_or(usize::MAX)));
+    let size = |bytes: u64| Cell::new(text::size(bytes));
     vec![
         Cell::new(&*device.name),
         Cell::new(&*device.network),

@@ -71,7 +71,7 @@ pub(super) async fn ls(
             Cell::new(&*table.table),
             Cell::new(table.lifetime.as_str()),
             Cell::new(table.rows.to_string()),
-            Cell::new(text::size(table.bytes)),
+            Cell::new(text::size(table.bytes as u64)),
             Cell::new(if table.owners == 0 { "-".to_owned() } else { table.owners.to_string() }),
         ]
     })

@@ -69,7 +69,7 @@ async fn ls(client: &Client, io: &mut Io<'_>, format: Format) -> Result<(), Fail
             Cell::new(&*network.name),
             sync_state_cell(network.synced, network.aside),
             Cell::new(network.entries.to_string()),
-            Cell::new(text::size(network.bytes)),
+            Cell::new(text::size(network.bytes as u64)),
             Cell::new(network.tombstones.to_string()),
             Cell::new(network.peers.to_string()),
             Cell::new(&*network.hash),

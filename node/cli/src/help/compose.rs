@@ -37,6 +37,16 @@ Examples:
   netdbctl compose up --pull
   netdbctl compose up server --dry-run";
 
+pub(crate) const MOVE: &str = "\
+Stops the service, copies its volumes and the project's paths that it writes
+over SSH, verifies the copy, and starts the service on HOST. Services that must
+share a host move together. The old data is renamed, not deleted. After an
+interruption, repeat the command to resume, or name the old host to cancel.
+
+Examples:
+  netdbctl compose move database beta
+  netdbctl compose move database beta --dry-run";
+
 pub(crate) const PS: &str = "\
 Shows each service's host and state, without SSH. FILES tells whether the host
 runs the latest version that `netdbctl compose up` has sent.
@@ -61,9 +71,9 @@ Examples:
   netdbctl compose exec database pg_dump shop";
 
 pub(crate) const AGENT: &str = "\
-`up`, `place --host`, `logs` and `exec` start this command on other hosts. Run
-it yourself only to test a login: it prints the host's ID if the user has the
-required privileges. Its messages may change with any release.
+`up`, `move`, `place --host`, `logs` and `exec` start this command on other
+hosts. Run it yourself only to test a login: it prints the host's ID if the user
+has the required privileges. Its messages may change with any release.
 
 Examples:
   ssh -n beta netdbctl compose agent";
@@ -81,10 +91,10 @@ Examples:
 
 pub(crate) const PROMOTE: &str = "\
 A service with a writable mount starts only on the host that ran it first, also
-after `docker compose down`. To move the service, copy its data, run this
-command on the new host, and start the service there. The old host may be off.
-This command copies no data, and reverts `allow-copies`. It also moves a value
-of the label netnode.service to this project.
+after `docker compose down`. If you have copied or restored its data to this
+host yourself, run this command, and start the service. The old host may be off.
+Unlike `move`, this command copies no data. It reverts `allow-copies`, and also
+gives a value of the label netnode.service to this project.
 
 Examples:
   netdbctl compose promote database && docker compose up -d

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use serde::Serialize;
 
 use super::{Files, Judged, Severity};
-use crate::compose::RunState;
+use crate::compose::{RunState, UnfinishedMove};
 
 /// The most services that a text names.
 const MAX_NAMED: usize = 4;
@@ -24,7 +24,7 @@ pub struct PlacementProblem {
     pub is_self: bool,
     /// The services that are affected.
     pub services: Vec<String>,
-    /// The state of these services, or `None` if the problem is the host's version of the files.
+    /// The state of these services, or `None` if the problem is a move, or the host's version of the files.
     pub state: Option<RunState>,
     /// How much attention the problem needs. It is never [`Severity::Ok`].
     pub severity: Severity,
@@ -45,7 +45,10 @@ impl PlacementProblem {
     }
 }
 
-pub(super) fn describe(all: &[Judged<'_>]) -> Vec<PlacementProblem> {
+pub(super) fn describe<'a>(
+    all: &[Judged<'_>],
+    moves: impl Iterator<Item = UnfinishedMove<'a>>,
+) -> Vec<PlacementProblem> {
     let (mut by_state, mut by_files) = (BTreeMap::new(), BTreeMap::new());
     for it in all {
         let (shown, place) = (&it.shown, (&it.shown.project, &it.shown.host, &it.shown.host_id));
@@ -66,8 +69,8 @@ pub(super) fn describe(all: &[Judged<'_>]) -> Vec<PlacementProblem> {
         }
     }
     let of_states = by_state.values().filter_map(|it| of_state(it));
-    let mut found: Vec<_> =
-        of_states.chain(by_files.values().filter_map(|it| of_files(it))).collect();
+    let of_files = by_files.values().filter_map(|it| of_files(it));
+    let mut found: Vec<_> = moves.map(|it| of_move(&it)).chain(of_states).chain(of_files).collect();
     found.sort_by_key(|it| Reverse(it.severity));
     found
 }
@@ -167,6 +170,27 @@ fn of_files(group: &[&Judged<'_>]) -> Option<PlacementProblem> {
     let advice =
         format!("In the project's directory on a host with the right files, run `{DEPLOY}`");
     Some(PlacementProblem { state: None, severity: Severity::Note, title, what, advice, ..problem })
+}
+
+fn of_move(found: &UnfinishedMove<'_>) -> PlacementProblem {
+    let (host, services) = (found.placement, Vec::from_iter(found.record.services.clone()));
+    PlacementProblem {
+        project: host.record.project.clone(),
+        host_id: host.host_id.clone(),
+        host: host.host.clone(),
+        is_self: host.is_self,
+        state: None,
+        severity: if found.is_blocking() { Severity::Fault } else { Severity::Note },
+        title: format!(
+            "The move of {} to host {} is unfinished",
+            list(&services),
+            found.record.target.name
+        ),
+        services,
+        what: found.what(),
+        advice: found.advice(),
+        command: None,
+    }
 }
 
 /// A problem without its texts.

@@ -1,4 +1,4 @@
-//! The commands that reach a project's other hosts: `up`, `place --host`, `logs` and `exec`.
+//! The commands that reach a project's other hosts: `up`, `move`, `place --host`, `logs` and `exec`.
 //!
 //! Each command starts an [`agent`] on every host that it needs, through the user's own `ssh`. The command decides, and
 //! the agents look and act. The daemon runs nothing for them.
@@ -10,6 +10,7 @@ pub(super) mod hosts;
 mod links;
 pub(super) mod logs;
 mod messages;
+pub(super) mod moves;
 mod order;
 pub(super) mod place;
 mod references;

@@ -9,10 +9,10 @@ use std::{
 };
 
 use netnode_api::compose::{PROJECT_LABEL, is_anonymous_volume, shell_word};
-use netnode_lifecycle::docker::COMPOSE_PROJECT;
-use serde::Deserialize;
+use netnode_lifecycle::docker::{COMPOSE_PROJECT, or_default};
+use serde::{Deserialize, de::DeserializeOwned};
 
-use super::model::Project;
+use super::{model::Project, sources::parse};
 use crate::{args::compose::Files, failure::Failure};
 
 /// Docker's networks by name, each with whether it is a network of `netdbctl compose`.
@@ -35,6 +35,18 @@ pub(super) struct Storage {
     pub(super) with_anonymous_volume: BTreeSet<String>,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Volume {
+    name: String,
+    pub(super) driver: String,
+    pub(super) mountpoint: PathBuf,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) options: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) labels: BTreeMap<String, String>,
+}
+
 impl Files {
     pub(super) fn arguments(&self) -> Vec<&str> {
         let options = [
@@ -46,6 +58,17 @@ impl Files {
         let pairs =
             options.into_iter().flat_map(|(flag, all)| all.iter().map(move |it| [flag, it]));
         ["compose"].into_iter().chain(pairs.flatten()).collect()
+    }
+
+    /// The options and variables that make Compose read other files. Unless the user passed `-f`, they are selected with
+    /// `COMPOSE_FILE`, because `-f` changes which `.env` file Compose reads.
+    pub(super) fn selecting(&self, file: Vec<String>) -> (Self, Vec<(String, String)>) {
+        if !self.file.is_empty() {
+            return (Self { file, ..self.clone() }, Vec::new());
+        }
+        let variables =
+            [("COMPOSE_FILE", file.join("\n")), ("COMPOSE_PATH_SEPARATOR", "\n".into())];
+        (self.clone(), variables.map(|(name, value)| (name.to_owned(), value)).into())
     }
 
     /// The word `compose` and the options, for a `docker` or `netdbctl` command that the user can paste.
@@ -78,6 +101,15 @@ pub(super) fn linked(given: &Path) -> PathBuf {
         }
     }
     path
+}
+
+/// Resolves the symbolic links in the part of a path that exists.
+pub(super) fn resolve(path: &Path) -> PathBuf {
+    let resolved = |it: &Path| {
+        let real = it.canonicalize().ok()?;
+        Some(real.components().chain(path.strip_prefix(it).ok()?.components()).collect())
+    };
+    path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
 }
 
 /// The working directory with the symbolic links through which the shell has entered it.
@@ -136,28 +168,41 @@ pub(super) fn drivers() -> Result<Drivers, Failure> {
 
 /// Adds the driver and the options of the external volumes that exist on this host. The Compose file has neither.
 pub(super) fn describe_external_volumes(project: &mut Project) {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Volume {
-        name: String,
-        driver: String,
-        options: Option<BTreeMap<String, String>>,
-    }
     let external: Vec<_> = project.volumes.values_mut().filter(|it| it.external).collect();
-    if external.is_empty() {
-        return;
-    }
-    // The command fails if it misses a volume of another host, but it still prints the others. A volume that it doesn't
-    // print counts as local.
-    let names = external.iter().map(|it| &it.name);
-    let done = Command::new("docker").args(["volume", "inspect", "--"]).args(names).output();
-    let found = done.ok().and_then(|it| serde_json::from_slice::<Vec<Volume>>(&it.stdout).ok());
-    let found: BTreeMap<_, _> = found.iter().flatten().map(|it| (&it.name, it)).collect();
+    // A volume that Docker doesn't describe counts as local.
+    let found = volumes(external.iter().map(|it| &it.name)).unwrap_or_default();
     for volume in external {
         if let Some(Volume { driver, options, .. }) = found.get(&volume.name) {
             volume.driver.clone_from(driver);
-            volume.driver_opts = options.clone().unwrap_or_default();
+            volume.driver_opts.clone_from(options);
         }
+    }
+}
+
+/// The volumes with these names, as far as they exist.
+pub(super) fn volumes<'a>(
+    names: impl IntoIterator<Item = &'a String>,
+) -> Result<BTreeMap<String, Volume>, Failure> {
+    Ok(inspect::<Volume>("volume", names)?.into_iter().map(|it| (it.name.clone(), it)).collect())
+}
+
+/// Describes the containers, images or volumes that exist. Docker fails for a missing object, but prints the others.
+pub(super) fn inspect<'a, T: DeserializeOwned>(
+    kind: &str,
+    names: impl IntoIterator<Item = &'a String>,
+) -> Result<Vec<T>, Failure> {
+    let names = Vec::from_iter(names);
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let done = Command::new("docker").args([kind, "inspect", "--"]).args(names).output();
+    let only_misses = |it: &Output| {
+        let said = String::from_utf8_lossy(&it.stderr).to_lowercase();
+        it.status.code() == Some(1) && said.contains("no such") && !said.contains("no such file")
+    };
+    match done {
+        Ok(done) if only_misses(&done) => parse(&String::from_utf8_lossy(&done.stdout)),
+        done => parse(&stdout_of(&format!("{kind} inspect"), done)?),
     }
 }
 
@@ -196,11 +241,11 @@ pub(super) fn run(arguments: &[&str]) -> Result<String, Failure> {
 /// Like [`run`], with additional environment variables and standard input.
 pub(super) fn run_with(
     arguments: &[&str],
-    variables: &[(&str, &str)],
+    variables: &[(String, String)],
     input: Option<&str>,
 ) -> Result<String, Failure> {
     let mut command = Command::new("docker");
-    command.args(arguments).envs(variables.iter().copied());
+    command.args(arguments).envs(variables.iter().cloned());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let done = command.spawn().and_then(|mut child| {
         if let Some((mut pipe, input)) = child.stdin.take().zip(input) {

@@ -104,8 +104,8 @@ pub(super) fn check_data(
         );
         let advice = match holder(facts, name) {
             Some(it) if it.is_self => format!(
-                "and this host holds the service. {keep}. To move it, copy the data, and run `netdbctl compose promote \
-                 {word}` on the new host first"
+                "and this host holds the service. {keep}. To move it with its data, run `netdbctl compose move {word} \
+                 HOST`"
             ),
             Some(it) => format!(
                 "but {} holds the service. To leave this host's data unused, {drop}. If this host has the data that \

@@ -187,6 +187,8 @@ pub(super) struct Mount {
     pub(super) kind: String,
     /// A volume's key, or an absolute path. It is empty for an anonymous volume.
     pub(super) source: PathBuf,
+    /// The path in the container.
+    pub(super) target: String,
     pub(super) read_only: bool,
 }
 
@@ -228,6 +230,12 @@ impl Resource {
     /// Whether the command creates this network in Compose's place.
     pub(super) fn is_replaced(&self) -> bool {
         !self.external && matches!(self.driver.as_str(), "" | "bridge" | "overlay")
+    }
+
+    /// Whether this network exists only within one Docker engine. `is_in_cluster` tells whether the cluster has a
+    /// network of its name. A macvlan network spans hosts, but only netnode's networks share their names.
+    pub(super) fn is_local(&self, is_in_cluster: bool) -> bool {
+        !self.is_replaced() && !is_in_cluster && self.driver != "netnode"
     }
 
     /// The file's labels that a cluster network can have.

@@ -14,7 +14,7 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    compose::{Placement, Projects},
+    compose::{MovePhase, Placement, Projects},
     files::{self, Fsync},
 };
 
@@ -152,8 +152,16 @@ impl Pending {
             is_ordered: *is_ordered,
             revision: previous.and_then(|it| it.revision.clone()),
             pending_revision: previous.and_then(|it| it.pending_revision.clone()),
+            moving: previous.and_then(|it| it.moving.clone()),
         };
-        let pins = pins::PinUpdate::new(facts, plan, services, !has_no_pins)?;
+        // A service that is leaving keeps its addresses while it is copied, so that cancelling recreates no container.
+        let leaving = row
+            .moving
+            .as_ref()
+            .filter(|it| it.source.id == owner.host_id && it.phase == MovePhase::Copying);
+        let pinned =
+            services.iter().chain(leaving.iter().flat_map(|it| &it.services)).cloned().collect();
+        let pins = pins::PinUpdate::new(facts, plan, &pinned, !has_no_pins)?;
         let addresses = pins.reserve(client, plan, is_dry_run).await?;
         if !is_dry_run && previous != Some(&row) {
             client.store(&owner.host_id, &row).await?;

@@ -245,18 +245,17 @@ impl<'a> Sources<'a> {
         )
     }
 
-    /// Runs Compose on the inputs. Unless the user passed `-f`, they are selected with `COMPOSE_FILE`, because `-f`
-    /// changes which `.env` file Compose reads.
+    /// Runs Compose on the inputs.
     fn compose(&self, words: &[&str], addition: Option<&str>) -> Result<String, Failure> {
         let inputs = self.inputs.iter().map(|it| it.display().to_string());
         let files: Vec<_> = inputs.chain(addition.map(|_| "-".to_owned())).collect();
-        let (mut options, list) = (self.options.clone(), files.join("\n"));
-        let mut variables = Vec::new();
-        if self.selection == Selection::Options {
-            options.file = files;
-        } else if !self.generated.is_empty() || addition.is_some() {
-            variables.extend([("COMPOSE_FILE", list.as_str()), ("COMPOSE_PATH_SEPARATOR", "\n")]);
-        }
+        let is_default =
+            self.selection != Selection::Options && self.generated.is_empty() && addition.is_none();
+        let (options, variables) = if is_default {
+            (self.options.clone(), Vec::new())
+        } else {
+            self.options.selecting(files)
+        };
         docker::run_with(&[&options.arguments(), words].concat(), &variables, addition)
     }
 }

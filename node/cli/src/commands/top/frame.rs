@@ -100,7 +100,7 @@ fn format_rate(rate: f64) -> String {
     reason = "a rate of bytes is not negative, and far below what a usize holds"
 )]
 fn format_byte_rate(rate: f64) -> String {
-    text::size(rate as usize)
+    text::size(rate as u64)
 }
 
 /// The colour of a host's state. Every state other than `Alive` is highlighted as bad.
@@ -125,7 +125,7 @@ fn peer(peer: &super::sample::Peer) -> Vec<Cell> {
         Cell::new(peer.rtt_us.map_or_else(|| "-".to_owned(), text::millis)),
         Cell::new(peer.in_flight.to_string()),
         Cell::new(peer.late.to_string()),
-        Cell::new(text::size(peer.bytes)),
+        Cell::new(text::size(peer.bytes as u64)),
     ]
 }
 
@@ -144,7 +144,7 @@ fn network(network: &netnode_api::node::Scope) -> Vec<Cell> {
         Cell::new(&*network.name),
         sync_state_cell(network.synced, network.aside),
         Cell::new(network.entries.to_string()),
-        Cell::new(text::size(network.bytes)),
+        Cell::new(text::size(network.bytes as u64)),
         Cell::new(network.tombstones.to_string()),
         Cell::new(network.aside.to_string()),
         Cell::new(network.peers.to_string()),

@@ -92,7 +92,7 @@ pub(super) fn keep_name(project: &str) -> String {
 }
 
 /// The name that Compose derives from a project's directory.
-fn default_name(directory: &Path) -> String {
+pub(in crate::commands::compose) fn default_name(directory: &Path) -> String {
     let mut name = directory.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     name.retain(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'));
     name.trim_start_matches(['-', '_']).to_owned()

@@ -5,15 +5,17 @@
 mod checkout;
 mod config;
 mod containers;
+mod moves;
 mod output;
 mod paths;
 mod placement;
 mod services;
+mod stream;
 mod tree;
 
 use std::{
     env,
-    io::{self, BufRead, Read},
+    io::{self, BufRead, Read, Write},
     os::unix::process::CommandExt,
     process::Command,
 };
@@ -26,8 +28,8 @@ use nix::{
 };
 use serde::Serialize;
 
-use self::{checkout::Checkout, output::Lines, services::Services};
-use super::messages::{Execution, Greeting, PROTOCOL, Reply, Request};
+use self::{checkout::Checkout, moves::Mover, output::Lines, services::Services};
+use super::messages::{AS_ROOT, Execution, Greeting, PROTOCOL, Reply, Request};
 use crate::{Io, failure::Failure};
 
 const SILENCE_TIMEOUT_S: u32 = 30;
@@ -45,36 +47,40 @@ pub(in crate::commands::compose) async fn run(
         if source.kind() == io::ErrorKind::PermissionDenied);
     let lacks_docker = env::var_os("DOCKER_HOST").is_none()
         && access(DOCKER_SOCKET, AccessFlags::W_OK) == Err(Errno::EACCES);
-    if (is_denied || lacks_docker) && !Uid::effective().is_root() {
+    if (is_denied || lacks_docker || argument == Some(AS_ROOT)) && !Uid::effective().is_root() {
         return Err(become_root(argument));
     }
     let status = status?;
-    if let Some(argument) = argument {
+    if let Some(argument) = argument.filter(|it| *it != AS_ROOT) {
         return Err(execute(argument, &status.node));
     }
     // The login shell's startup files may have left a line unfinished.
     writeln!(io.out)?;
     let greeting =
         Greeting { netdbctl_protocol: PROTOCOL, host_id: status.node.clone(), host: status.name };
-    send(io, &greeting)?;
-    let mut agent = Agent { client, host_id: status.node, copy: None, services: None };
-    while let Some(request) = receive(io, agent.copy.is_some())? {
+    send(io.out, &greeting)?;
+    let mut agent = Agent { client, host_id: status.node, copy: None, services: None, mover: None };
+    while let Some(request) = receive(io.input, agent.copy.is_some())? {
         // A step that has begun is completed even if the command has gone, so that no service stays down.
-        let reply = agent.handle(request, &mut |line| drop(send(io, &Reply::Line(line)))).await;
-        send(io, &reply.unwrap_or_else(|it| Reply::Failed(it.to_string())))?;
+        let lines = &mut |line| drop(send(io.out, &Reply::Line(line)));
+        match agent.handle(request, io.input, lines).await {
+            Ok(reply) => send(io.out, &reply)?,
+            // The rest of the input may be part of an archive.
+            Err(why) => return send(io.out, &Reply::Failed(why.to_string())),
+        }
     }
     Ok(())
 }
 
 /// Reads the next request. While the agent holds a lock, `SIGALRM` ends it if even the heartbeats stop, because `sshd`
 /// needs hours to notice that the command's host has gone.
-fn receive(io: &mut Io<'_>, has_lock: bool) -> Result<Option<Request>, Failure> {
+fn receive(input: &mut dyn BufRead, has_lock: bool) -> Result<Option<Request>, Failure> {
     let mut line = Vec::new();
     while line.trim_ascii().is_empty() || !line.ends_with(b"\n") {
         if has_lock {
             alarm::set(SILENCE_TIMEOUT_S);
         }
-        if io.input.take(CHUNK_BYTES).read_until(b'\n', &mut line)? == 0 {
+        if input.take(CHUNK_BYTES).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
     }
@@ -82,9 +88,9 @@ fn receive(io: &mut Io<'_>, has_lock: bool) -> Result<Option<Request>, Failure> 
     Ok(Some(serde_json::from_slice(&line)?))
 }
 
-fn send(io: &mut Io<'_>, message: &impl Serialize) -> Result<(), Failure> {
-    writeln!(io.out, "{}", serde_json::to_string(message)?)?;
-    Ok(io.out.flush()?)
+fn send(output: &mut dyn Write, message: &impl Serialize) -> Result<(), Failure> {
+    output.write_all((serde_json::to_string(message)? + "\n").as_bytes())?;
+    Ok(output.flush()?)
 }
 
 /// Replaces this process. Returns only if that fails.
@@ -98,11 +104,18 @@ fn become_root(argument: Option<&str>) -> Failure {
     if sudo(&["-l"]).output().is_ok_and(|it| it.status.success()) {
         let _ = sudo(&[]).exec();
     }
-    Failure::Failed(format!(
-        "user {} can't use netnode and Docker, and `sudo -n netdbctl` fails. Log in as root, allow that command without \
-         a password, or add the user to the group docker and to netnode's `socket_group`",
-        env::var("USER").unwrap_or_else(|_| Uid::current().to_string())
-    ))
+    let user = env::var("USER").unwrap_or_else(|_| Uid::current().to_string());
+    Failure::Failed(if argument == Some(AS_ROOT) {
+        format!(
+            "only root can copy data with its owners, and `sudo -n netdbctl` fails for user {user}. Use root, or allow \
+             that command without a password"
+        )
+    } else {
+        format!(
+            "user {user} can't use netnode and Docker, and `sudo -n netdbctl` fails. Log in as root, allow that command \
+             without a password, or add the user to the group docker and to netnode's `socket_group`"
+        )
+    })
 }
 
 /// Replaces this process. Returns only if that fails.
@@ -122,11 +135,17 @@ struct Agent<'a> {
     host_id: String,
     copy: Option<Checkout>,
     services: Option<Services>,
+    mover: Option<Mover>,
 }
 
 impl Agent<'_> {
-    async fn handle(&mut self, request: Request, lines: Lines<'_>) -> Result<Reply, Failure> {
-        let Self { client, host_id, copy, services } = self;
+    async fn handle(
+        &mut self,
+        request: Request,
+        input: &mut dyn BufRead,
+        lines: Lines<'_>,
+    ) -> Result<Reply, Failure> {
+        let Self { client, host_id, copy, services, mover } = self;
         Ok(match (request, copy.as_mut(), services.as_mut()) {
             (Request::Logs(words), ..) => {
                 output::follow(&mut output::docker_without_files(&words), lines)?;
@@ -143,7 +162,7 @@ impl Agent<'_> {
             }
             (Request::Place { project, words }, Some(copy), _) => {
                 copy.follow(&containers::of_project(&project)?);
-                let placed = copy.netdbctl(&words, lines);
+                let placed = copy.netdbctl(&words, None, lines);
                 if placed.is_err() && client.projects().await?.own_placement(&project).is_none() {
                     copy.withdraw();
                 }
@@ -163,6 +182,10 @@ impl Agent<'_> {
             (Request::Finish(is_complete), Some(copy), Some(services)) => {
                 placement::finish((services, is_complete), copy, (client, host_id)).await?;
                 Reply::Done
+            }
+            (Request::Move(step), Some(copy), _) => {
+                let mover = mover.get_or_insert_default();
+                Reply::Answer(mover.run(step, (copy, client, host_id), input, lines).await?)
             }
             _ => return Err(Failure::Failed("the agent got a request out of order".into())),
         })

@@ -28,6 +28,19 @@ pub(super) struct Host {
     pub(super) is_placed: bool,
 }
 
+impl Host {
+    /// Refuses a host whose override file netnode doesn't write.
+    pub(super) fn check_file(&self) -> Option<String> {
+        (self.is_placed && self.directory.is_none()).then(|| {
+            format!(
+                "host {} was placed with `--print`, so its copy of the project belongs to another tool. Deploy with that \
+                 tool, or run `netdbctl compose place SERVICE...` there without `--print`",
+                self.name
+            )
+        })
+    }
+}
+
 /// The cluster as this host sees it.
 pub(in crate::commands::compose) struct Cluster {
     pub(in crate::commands::compose) projects: Projects,
@@ -107,7 +120,7 @@ impl Cluster {
         here.next().filter(|_| here.next().is_none()).map(|it| it.project.as_str())
     }
 
-    fn host(&self, project: &str, id: &str, name: &str) -> Host {
+    pub(super) fn host(&self, project: &str, id: &str, name: &str) -> Host {
         let member = self.members.iter().find(|it| it.id == id);
         let running =
             member.filter(|it| !matches!(it.state, MemberState::Failed | MemberState::Left));

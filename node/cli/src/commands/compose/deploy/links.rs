@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Weak,
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
@@ -17,7 +17,7 @@ use std::{
 
 use super::{
     hosts::Host,
-    messages::{Greeting, PROTOCOL, Reply, Request},
+    messages::{AS_ROOT, Greeting, PROTOCOL, Reply, Request},
     ssh::{CONNECT_TIMEOUT, Identity, Login, SSH_FAILED},
     tell,
 };
@@ -35,6 +35,10 @@ const NOT_INSTALLED: i32 = 127;
 /// The agents of a command, by host ID.
 pub(super) struct Links {
     socket: PathBuf,
+    /// The argument of every agent.
+    argument: Option<&'static str>,
+    /// The input of the agent that gets the chunks of an archive.
+    receiver: Arc<Mutex<Weak<Mutex<ChildStdin>>>>,
     dialing: BTreeMap<String, JoinHandle<Result<Session, Refusal>>>,
     inputs: BTreeMap<String, Arc<Mutex<ChildStdin>>>,
     names: BTreeMap<String, String>,
@@ -65,14 +69,26 @@ impl Links {
         let (dialing, inputs, names, logins, busy) = Default::default();
         // The local agent works in the project's directory.
         let socket = std::path::absolute(socket).unwrap_or_else(|_| socket.to_owned());
-        Self { socket, dialing, inputs, names, logins, sender, replies, busy }
+        let (argument, receiver) = Default::default();
+        Self { socket, argument, receiver, dialing, inputs, names, logins, sender, replies, busy }
+    }
+
+    /// Like [`Self::new`], but every agent has root's privileges.
+    pub(super) fn as_root(socket: &Path) -> Self {
+        Self { argument: Some(AS_ROOT), ..Self::new(socket) }
+    }
+
+    /// Passes the chunks that any agent sends on to this host's agent.
+    pub(super) fn relay_to(&self, host: &str) {
+        let input = self.inputs.get(host).map_or_default(Arc::downgrade);
+        let _ = self.receiver.lock().map(|mut it| *it = input);
     }
 
     /// Starts to connect in the background, without asking the user anything.
     pub(super) fn dial(&mut self, host: &Host) {
-        let (host, socket) = (host.clone(), self.socket.clone());
+        let (host, socket, argument) = (host.clone(), self.socket.clone(), self.argument);
         let entry = self.dialing.entry(host.id.clone());
-        entry.or_insert_with(|| thread::spawn(move || dial(&host, &socket)));
+        entry.or_insert_with(|| thread::spawn(move || dial(&host, &socket, argument)));
     }
 
     /// Connects to all hosts, and returns why those failed that did, by ID.
@@ -88,7 +104,9 @@ impl Links {
             };
             // One host at a time may prompt.
             let session = dialed.or_else(|refusal| match refusal.retry {
-                Some(login) if io.terminal.interactive => log_in(host, *login, &["-T"]),
+                Some(login) if io.terminal.interactive => {
+                    log_in(host, *login, (&["-T"], self.argument))
+                }
                 _ => Err(refusal),
             });
             match session {
@@ -99,18 +117,28 @@ impl Links {
         failed
     }
 
-    fn adopt(&mut self, host: &Host, Session { mut child, output, errors, login }: Session) {
+    fn adopt(&mut self, host: &Host, Session { mut child, mut output, errors, login }: Session) {
         self.inputs
             .extend(child.stdin.take().map(|it| (host.id.clone(), Arc::new(Mutex::new(it)))));
         self.logins.extend(login.map(|it| (host.id.clone(), it)));
         self.names.insert(host.id.clone(), host.name.clone());
-        let (id, sender) = (host.id.clone(), self.sender.clone());
+        let (id, sender, receiver) = (host.id.clone(), self.sender.clone(), self.receiver.clone());
         thread::spawn(move || {
-            for line in output.lines().map_while(Result::ok) {
-                if let Ok(reply) = serde_json::from_str(&line)
-                    && sender.send((id.clone(), reply)).is_err()
-                {
-                    return;
+            while let Some(Ok(line)) = output.by_ref().lines().next() {
+                match serde_json::from_str(&line) {
+                    Ok(Reply::Chunk(len)) if len > 0 => {
+                        relay(
+                            len,
+                            &mut output,
+                            receiver.lock().ok().and_then(|it| it.upgrade()).as_deref(),
+                        );
+                    }
+                    Ok(reply) => {
+                        if sender.send((id.clone(), reply)).is_err() {
+                            return;
+                        }
+                    }
+                    Err(_) => {}
                 }
             }
             let _ = child.wait();
@@ -196,6 +224,19 @@ fn write_line(input: &Mutex<ChildStdin>, line: &str) {
     let _ = input.lock().map(|mut it| writeln!(it, "{line}"));
 }
 
+/// Passes on the next `len` bytes of `output`. If either agent has ended, its reader reports why.
+fn relay(len: usize, output: &mut BufReader<ChildStdout>, input: Option<&Mutex<ChildStdin>>) {
+    let mut chunk = output.take(len as u64);
+    if let Some(Ok(mut input)) = input.map(Mutex::lock)
+        && let Ok(line) = serde_json::to_string(&Request::Chunk(len))
+    {
+        let _ = input
+            .write_all((line + "\n").as_bytes())
+            .and_then(|()| io::copy(&mut chunk, &mut *input));
+    }
+    let _ = io::copy(&mut chunk, &mut io::sink());
+}
+
 /// The agent of this host.
 pub(super) fn local_agent(socket: &Path) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
@@ -203,17 +244,18 @@ pub(super) fn local_agent(socket: &Path) -> io::Result<Command> {
     Ok(command)
 }
 
-fn dial(host: &Host, socket: &Path) -> Result<Session, Refusal> {
+fn dial(host: &Host, socket: &Path, argument: Option<&str>) -> Result<Session, Refusal> {
     let refusal = |why| Refusal { why, retry: None };
     if host.is_self {
         let mut command = local_agent(socket).map_err(|it| refusal(it.to_string()))?;
         // Ctrl-C must not interrupt Compose between removing a container and starting its successor.
-        return greet(host, command.process_group(0)).map_err(|it| refusal(it.1));
+        return greet(host, command.args(argument).process_group(0)).map_err(|it| refusal(it.1));
     }
     let address = host.address.ok_or_else(|| refusal(format!("host {} is down", host.name)))?;
     let (start, mut first) = (Instant::now(), None);
     for identity in Identity::all() {
-        match log_in(host, Login::new(identity, &host.name, address), &["-T", "-oBatchMode=yes"]) {
+        let login = Login::new(identity, &host.name, address);
+        match log_in(host, login, (&["-T", "-oBatchMode=yes"], argument)) {
             // Neither another user nor a prompt helps against a timeout.
             Err(it) if start.elapsed() >= CONNECT_TIMEOUT => return Err(refusal(it.why)),
             Err(it) if it.retry.is_some() => first = first.or(Some(it)),
@@ -223,8 +265,12 @@ fn dial(host: &Host, socket: &Path) -> Result<Session, Refusal> {
     Err(first.unwrap_or_else(|| refusal(String::new())))
 }
 
-fn log_in(host: &Host, login: Login, options: &[&str]) -> Result<Session, Refusal> {
-    let (code, said) = match greet(host, &mut login.agent(options, None)) {
+fn log_in(
+    host: &Host,
+    login: Login,
+    (options, argument): (&[&str], Option<&str>),
+) -> Result<Session, Refusal> {
+    let (code, said) = match greet(host, &mut login.agent(options, argument)) {
         Ok(session) => return Ok(Session { login: Some(login), ..session }),
         Err(failure) => failure,
     };

@@ -8,10 +8,16 @@ use std::{
 use netnode_api::compose::Revision;
 use serde::{Deserialize, Serialize};
 
-use super::versions::{Found, Stamp, Versions};
+use super::{
+    moves::steps::Step,
+    versions::{Found, Stamp, Versions},
+};
 
 /// The version of these messages. Both ends must have the same.
-pub(super) const PROTOCOL: u32 = 1;
+pub(super) const PROTOCOL: u32 = 2;
+
+/// The argument with which an agent refuses to work without root's privileges.
+pub(super) const AS_ROOT: &str = "root";
 
 /// The agent's first message. Its fields never change, so that any release can report a mismatch.
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,6 +49,12 @@ pub(super) enum Request {
     Finish(bool),
     /// Runs `docker` with these words until it ends, or the connection closes.
     Logs(Vec<String>),
+    /// Runs a step of `netdbctl compose move`, and replies with an `Answer`.
+    Move(Step),
+    /// Precedes this many bytes of an archive.
+    Chunk(usize),
+    /// Tells both sides of a copy that the archive has ended.
+    End,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,6 +68,17 @@ pub(super) enum Reply {
     Placed(String),
     /// The services for which `Start` or `Await` has a result.
     Outcomes(BTreeMap<String, Report>),
+    /// The result of a [`Step`].
+    Answer(serde_json::Value),
+    /// Precedes this many bytes of an archive. A chunk without bytes ends the archive.
+    Chunk(usize),
+}
+
+/// The word `compose`, the options and the variables with which Compose reads all services, in any copy of the project.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Unplaced {
+    pub(super) words: Vec<String>,
+    pub(super) variables: Vec<(String, String)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -5,7 +5,10 @@ use std::path::PathBuf;
 use netnode_api::client::Client;
 
 use super::{
-    super::{assignment::check_names, sources::Sources},
+    super::{
+        assignment::{check_names, renames::default_name},
+        sources::Sources,
+    },
     hosts::{Cluster, Host},
     links::Links,
     messages::{Reply, Request},
@@ -68,15 +71,23 @@ fn with_request(mut host: Host, request: &PlaceServices, stack: &Stack) -> Resul
         host.services = stack.project.services.keys().cloned().collect();
     }
     host.services.retain(|it| !request.drop.contains(it));
-    let wanted = request.directory.as_ref().map(PathBuf::from);
+    with_directory(host, request.directory.as_deref(), stack)
+}
+
+/// The host with the value of `--directory`.
+pub(super) fn with_directory(
+    host: Host,
+    wanted: Option<&str>,
+    stack: &Stack,
+) -> Result<Host, Failure> {
+    let wanted = wanted.map(PathBuf::from);
     if wanted.as_ref().is_some_and(|it| it.is_relative()) {
         return Err(Failure::Usage("--directory must be an absolute path".into()));
     }
-    let name = |it: &PathBuf| it.file_name().map(|it| it.to_string_lossy().to_lowercase());
-    let is_named_by_directory = name(&stack.directory).as_ref() == Some(&stack.project.name)
+    let is_named_by_directory = default_name(&stack.directory) == stack.project.name
         && !stack.compose.iter().any(|it| it == "-p");
     if let Some(wanted) =
-        wanted.as_ref().filter(|it| is_named_by_directory && name(it) != name(&stack.directory))
+        wanted.as_ref().filter(|it| is_named_by_directory && default_name(it) != stack.project.name)
     {
         return Err(Failure::Usage(format!(
             "Compose names a project after its directory, so {} must end with /{}",

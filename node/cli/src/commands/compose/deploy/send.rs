@@ -25,6 +25,9 @@ const MAX_NAMED_FILES: usize = 5;
 /// The hosts that a command can't use, with the reasons, by ID.
 pub(super) type Unreachable = BTreeMap<String, String>;
 
+/// The hosts' copies of a project, by ID.
+pub(super) type Inventories = BTreeMap<String, Inventory>;
+
 /// Compares the hosts' copies with this one, and returns the update for each, and the shape that this host has last
 /// accepted. `hosts` begins with this host.
 pub(super) fn check(
@@ -33,8 +36,18 @@ pub(super) fn check(
     (links, unreachable): (&mut Links, &mut Unreachable),
     io: &mut Io<'_>,
 ) -> Result<(BTreeMap<String, Update>, String), Failure> {
-    let mut inventories = BTreeMap::<_, Inventory>::new();
-    let (own, others) = hosts.split_first().ok_or(Failure::Stopped)?;
+    let inventories = inspect(stack, hosts, (links, unreachable), io)?;
+    compare((stack, cluster), hosts, inventories, io)
+}
+
+/// Connects to the hosts, and locks and describes their copies. Fails if this host's agent does.
+pub(super) fn inspect(
+    stack: &Stack,
+    hosts: &[Host],
+    (links, unreachable): (&mut Links, &mut Unreachable),
+    io: &mut Io<'_>,
+) -> Result<Inventories, Failure> {
+    let mut inventories = Inventories::new();
     unreachable.extend(links.connect(hosts, io));
     // Two commands that take the locks in the same order can't block each other.
     let mut order: Vec<_> = hosts.iter().filter(|it| links.is_idle(&it.id)).collect();
@@ -50,9 +63,19 @@ pub(super) fn check(
             }
         }
     }
-    let Some(local) = inventories.remove(&own.id) else {
-        return Err(Failure::Failed(unreachable.remove(&own.id).unwrap_or_default()));
-    };
+    let failed = hosts.first().and_then(|own| unreachable.remove(&own.id));
+    failed.map_or(Ok(inventories), |why| Err(Failure::Failed(why)))
+}
+
+/// The second half of [`check`].
+pub(super) fn compare(
+    (stack, cluster): (&Stack, &Cluster),
+    hosts: &[Host],
+    mut inventories: Inventories,
+    io: &mut Io<'_>,
+) -> Result<(BTreeMap<String, Update>, String), Failure> {
+    let (own, others) = hosts.split_first().ok_or(Failure::Stopped)?;
+    let local = inventories.remove(&own.id).ok_or(Failure::Stopped)?;
     let mut id = [0; 8];
     getrandom::fill(&mut id).map_err(|it| Failure::Failed(format!("no random numbers: {it}")))?;
     let id = HEXLOWER.encode(&id);

@@ -8,6 +8,7 @@ use std::{
 use super::{
     super::{docker::linked, model::Project, sources::Sources},
     definition::Definition,
+    messages::Unplaced,
     references::References,
     variables,
 };
@@ -19,6 +20,7 @@ pub(super) struct Stack {
     pub(super) directory: PathBuf,
     /// The word `compose`, and the user's options relative to `directory`, so that they work in every copy.
     pub(super) compose: Vec<String>,
+    pub(super) unplaced: Unplaced,
     pub(super) definition: Definition,
     /// The files that Compose looks for in `directory`, and doesn't find.
     pub(super) absent: Vec<PathBuf>,
@@ -53,6 +55,10 @@ impl Stack {
             project_name: options.project_name.clone(),
         };
         let compose: Vec<_> = rebased.arguments().into_iter().map(String::from).collect();
+        let (own, variables) = rebased
+            .selecting(inputs.iter().map(|it| relative(&it.display().to_string())).collect());
+        let unplaced =
+            Unplaced { words: own.arguments().into_iter().map(String::from).collect(), variables };
         let first = inputs.first().and_then(|it| it.parent());
         let base = first.filter(|_| options.project_directory.is_none()).unwrap_or(&directory);
         let interpolate = |text: &str| variables::interpolate(&directory, &compose, text);
@@ -78,7 +84,7 @@ impl Stack {
         let env_file = options.env_file.is_empty().then_some(".env");
         let absent = sources.default_names().chain(env_file).map(PathBuf::from);
         let absent = absent.filter(|it| !directory.join(it).exists()).collect();
-        Ok(Self { project, directory, compose, definition, absent, profiles })
+        Ok(Self { project, directory, compose, unplaced, definition, absent, profiles })
     }
 
     /// A path as seen from the project's directory, which is how it is found in a copy elsewhere.

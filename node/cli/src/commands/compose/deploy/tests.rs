@@ -114,6 +114,7 @@ fn stack(directory: &Path, mounts: &[&str]) -> Stack {
         project,
         directory: directory.into(),
         compose: Vec::new(),
+        unplaced: super::messages::Unplaced::default(),
         definition,
         absent: vec!["compose.yaml".into()],
         profiles: None,

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::{
     super::{
         assignment::{check_names, words},
+        move_guards,
         sources::Sources,
     },
     digest,
@@ -44,15 +45,9 @@ pub(in crate::commands::compose) fn run(
     }
     let stack = Stack::read(&options.files, &Sources::find(&options.files)?)?;
     check_names(&stack.project, &up.services)?;
+    move_guards::check_deployment(&cluster.projects, &stack.project.name)?;
     let hosts = cluster.hosts_of(&stack.project.name)?;
-    let without_file = hosts.iter().filter(|it| it.is_placed && it.directory.is_none());
-    refuse(&Vec::from_iter(without_file.map(|it| {
-        format!(
-            "host {} was placed with `--print`, so its copy of the project belongs to another tool. Deploy with that \
-             tool, or run `netdbctl compose place SERVICE...` there without `--print`",
-            it.name
-        )
-    })))?;
+    refuse(&Vec::from_iter(hosts.iter().filter_map(Host::check_file)))?;
     let enabled: BTreeSet<_> = stack.enabled().collect();
     let roots = if up.services.is_empty() {
         Vec::from_iter(enabled.clone())

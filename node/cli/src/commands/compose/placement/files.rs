@@ -8,7 +8,10 @@ use std::{
 use netnode_api::compose::{MountContent, has_shared_storage};
 
 use super::ties::{Kind, Tie};
-use crate::commands::compose::model::{Mount, Project, Service};
+use crate::commands::compose::{
+    docker::resolve,
+    model::{Mount, Project, Service},
+};
 
 /// A service's use of a file, directory or volume that exists only on its host.
 struct Use<'a> {
@@ -43,7 +46,7 @@ pub(super) fn same_mounts(project: &Project) -> Vec<Tie> {
 /// a directory, or through a symbolic link.
 pub(super) fn same_files(project: &Project) -> Vec<Tie> {
     let mut uses = mounts(project, |mount| match project.host_path(mount) {
-        Some(path) => resolved(path),
+        Some(path) => resolve(path),
         None => project.volume(mount).map_or_default(|it| PathBuf::from(&it.name)),
     });
     uses.retain(|it| it.location.parent().is_some());
@@ -52,7 +55,7 @@ pub(super) fn same_files(project: &Project) -> Vec<Tie> {
         for file in files.filter(|it| MountContent::of_bind(it) != MountContent::Common) {
             uses.push(Use {
                 service: name,
-                location: resolved(file),
+                location: resolve(file),
                 reason: format!("file {}", file.display()),
                 kind: Kind::Files,
                 access: Access { can_write: false, is_shared: has_shared_storage(&service.labels) },
@@ -107,14 +110,6 @@ fn overlaps(uses: &[Use<'_>]) -> Vec<Tie> {
         }
     }
     ties
-}
-
-/// Resolves the symbolic links in the part of `path` that exists.
-fn resolved(path: &Path) -> PathBuf {
-    let found = path
-        .ancestors()
-        .find_map(|it| Some(it.canonicalize().ok()?.join(path.strip_prefix(it).ok()?)));
-    found.unwrap_or_else(|| path.to_owned())
 }
 
 /// The mounts of a service's data, without its anonymous volumes.

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant},
 };
 
 use data_encoding::BASE64;
@@ -20,10 +20,12 @@ use netnode_api::{
     compose::{Placement, Revision},
     files::{self, Fsync},
 };
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use serde::{Deserialize, Serialize};
 
 use super::{
     super::{
+        super::{docker::resolve, now_us},
         STATE_DIRECTORY,
         messages::{Action, Directory, Inspection, Inventory, PathUpdate, Update},
         variables::{self, command_in},
@@ -86,9 +88,9 @@ impl Checkout {
         socket: &Path,
         lines: Lines<'_>,
     ) -> Result<(Self, Inventory), Failure> {
-        let real = paths::resolve(&request.directory);
+        let real = resolve(&request.directory);
         let lock = real.exists().then(|| lock(&real, lines)).transpose()?;
-        let is_same = paths::resolve(&request.sender_directory) == real;
+        let is_same = resolve(&request.sender_directory) == real;
         let directory = if is_same { &request.sender_directory } else { &request.directory };
         let mut state = read_state(&real)?;
         let (saved, mut incoming) = (state.clone(), std::mem::take(&mut state.incoming));
@@ -120,7 +122,7 @@ impl Checkout {
         inventory.directory = real.metadata().ok().map(|it| Directory {
             user: it.uid(),
             mode: it.mode() & 0o7777,
-            is_public: real.ancestors().all(|it| it.metadata().is_ok_and(|it| it.mode() & 1 != 0)),
+            is_public: paths::is_reachable(&real),
         });
         let exists = |it: &&PathBuf| directory.join(it).exists();
         inventory.probes = request.probes.iter().filter(exists).cloned().collect();
@@ -150,14 +152,19 @@ impl Checkout {
     pub(super) fn follow(&mut self, containers: &Containers) -> bool {
         let used: BTreeSet<_> =
             containers.values().flatten().filter_map(Container::directory).collect();
-        let real = paths::resolve(&self.directory);
-        let other =
-            used.iter().find(|it| !used.contains(&*self.directory) && paths::resolve(it) == real);
+        let real = resolve(&self.directory);
+        let other = used.iter().find(|it| !used.contains(&*self.directory) && resolve(it) == real);
         other.map(|it| self.directory = it.into()).is_some()
     }
 
     pub(super) fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Lets the programs that this agent starts hold the lock too, so that no command overtakes them if it is killed.
+    pub(super) fn share_lock(&self) -> io::Result<()> {
+        let shared = self.lock.as_ref().map(|it| fcntl(it, FcntlArg::F_SETFD(FdFlag::empty())));
+        Ok(shared.transpose().map(drop)?)
     }
 
     pub(super) fn options(&self) -> &[String] {
@@ -171,11 +178,17 @@ impl Checkout {
         command
     }
 
-    /// Runs `netdbctl compose` with further words, passes its warnings on, and returns its output.
-    pub(super) fn netdbctl(&self, words: &[String], lines: Lines<'_>) -> Result<String, Failure> {
+    /// Runs `netdbctl compose` with further words, passes its warnings on, and returns its output. `flag` is a
+    /// variable to set.
+    pub(super) fn netdbctl(
+        &self,
+        words: &[String],
+        flag: Option<&str>,
+        lines: Lines<'_>,
+    ) -> Result<String, Failure> {
         let done = env::current_exe().and_then(|program| {
             let mut command = command_in(&self.directory, program);
-            command.env(netnode_api::SOCKET_VARIABLE, &self.socket);
+            command.env(netnode_api::SOCKET_VARIABLE, &self.socket).envs(flag.map(|it| (it, "1")));
             command.args(&self.compose).args(words).output()
         });
         let done = done.map_err(|it| Failure::Failed(format!("can't run netdbctl: {it}")))?;
@@ -328,12 +341,6 @@ fn put(location: &Path, action: &Action, directory: &fs::Metadata) -> io::Result
     paths::put(location, &stamp, &content)
 }
 
-/// The time in microseconds since the Unix epoch.
-pub(super) fn now_us() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    now.as_micros().try_into().unwrap_or(i64::MAX)
-}
-
 fn read_state(directory: &Path) -> Result<State, Failure> {
     let path = directory.join(STATE_DIRECTORY).join(STATE_FILE);
     match fs::read(&path) {
@@ -354,7 +361,7 @@ fn lock(directory: &Path, lines: Lines<'_>) -> Result<File, Failure> {
             Err(TryLockError::Error(error)) => return Err(failed("lock", directory, &error)),
             Err(_) if start.elapsed() >= LOCK_TIMEOUT => {
                 let why =
-                    "another `netdbctl compose` is deploying it. Try again when that has ended";
+                    "another `netdbctl compose` is changing it. Try again when that has ended";
                 return Err(failed("lock", directory, &why));
             }
             Err(_) => thread::sleep(LOCK_INTERVAL),
@@ -365,6 +372,6 @@ fn lock(directory: &Path, lines: Lines<'_>) -> Result<File, Failure> {
     }
 }
 
-fn failed(verb: &str, path: &Path, why: &dyn std::fmt::Display) -> Failure {
+pub(super) fn failed(verb: &str, path: &Path, why: &dyn std::fmt::Display) -> Failure {
     Failure::Failed(format!("failed to {verb} {}: {why}", path.display()))
 }

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
-    process::Command,
     time::UNIX_EPOCH,
 };
 
@@ -12,10 +11,15 @@ use netnode_lifecycle::docker::or_default;
 use serde::Deserialize;
 
 use super::super::{
-    super::{docker, sources},
+    super::docker,
     messages::{Goal, Outcome},
 };
 use crate::failure::Failure;
+
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+pub(super) const NUMBER_LABEL: &str = "com.docker.compose.container-number";
+/// The exit code after `SIGKILL`.
+const KILLED: i64 = 137;
 
 /// The containers of each service.
 pub(super) type Containers = BTreeMap<String, Vec<Container>>;
@@ -24,6 +28,8 @@ pub(super) type Containers = BTreeMap<String, Vec<Container>>;
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct Container {
     pub(super) id: String,
+    /// Its name, after a slash.
+    name: String,
     /// The ID of its image.
     pub(super) image: String,
     created: String,
@@ -33,6 +39,20 @@ pub(super) struct Container {
     #[serde(deserialize_with = "or_default")]
     pub(super) mounts: Vec<Mount>,
     network_settings: NetworkSettings,
+    host_config: HostConfig,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+    maximum_retry_count: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -56,7 +76,11 @@ pub(super) struct Config {
     /// The name of its image.
     pub(super) image: String,
     #[serde(deserialize_with = "or_default")]
-    labels: BTreeMap<String, String>,
+    pub(super) labels: BTreeMap<String, String>,
+    stop_signal: String,
+    /// The paths at which Docker creates anonymous volumes.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) volumes: serde_json::Map<String, serde_json::Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -65,7 +89,7 @@ pub(super) struct Mount {
     pub(super) source: PathBuf,
     pub(super) destination: PathBuf,
     /// The name of a volume.
-    name: Option<String>,
+    pub(super) name: Option<String>,
     #[serde(rename = "RW")]
     is_writable: bool,
 }
@@ -93,9 +117,55 @@ struct Attachment {
     endpoint: String,
 }
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Image {
+    id: String,
+    pub(super) size: u64,
+    #[serde(rename = "RootFS")]
+    pub(super) files: RootFs,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) config: Config,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct RootFs {
+    #[serde(deserialize_with = "or_default")]
+    pub(super) layers: Vec<String>,
+}
+
 impl Container {
     pub(super) fn is_running(&self) -> bool {
         self.state.status == "running"
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    /// Whether it has processes, or gets new ones without a command.
+    pub(super) fn is_active(&self) -> bool {
+        matches!(self.state.status.as_str(), "running" | "paused" | "restarting")
+    }
+
+    /// Whether it has ended with `SIGKILL`, although that isn't its stop signal.
+    pub(super) fn was_killed(&self) -> bool {
+        self.state.exit_code == KILLED
+            && !matches!(self.config.stop_signal.trim_start_matches("SIG"), "KILL" | "9")
+    }
+
+    /// Its restart policy, as `docker update --restart` takes it.
+    pub(super) fn restart_policy(&self) -> String {
+        match &self.host_config.restart_policy {
+            RestartPolicy { name, .. } if name.is_empty() => "no".into(),
+            RestartPolicy { name, maximum_retry_count: 0 } => name.clone(),
+            RestartPolicy { name, maximum_retry_count } => format!("{name}:{maximum_retry_count}"),
+        }
+    }
+
+    pub(super) fn has_health_check(&self) -> bool {
+        self.state.health.is_some()
     }
 
     pub(super) fn is_healthy(&self) -> bool {
@@ -123,7 +193,7 @@ impl Container {
     }
 
     /// Whether the container has reached a goal or has missed it, or `None` while that is open.
-    fn outcome(&self, goal: Goal) -> Option<Outcome> {
+    pub(super) fn outcome(&self, goal: Goal) -> Option<Outcome> {
         let State { status, exit_code, health, .. } = &self.state;
         let health = health.as_ref().map(|it| it.status.as_str());
         let why = match (goal, status.as_str(), health) {
@@ -160,14 +230,10 @@ pub(super) fn of_project(project: &str) -> Result<Containers, Failure> {
 
 /// Omits the containers that have been removed meanwhile.
 pub(super) fn inspect<'a>(ids: impl Iterator<Item = &'a String>) -> Result<Containers, Failure> {
-    let (ids, mut all) = (Vec::from_iter(ids), Containers::new());
-    if ids.is_empty() {
-        return Ok(all);
-    }
-    let mut found: Vec<Container> = sources::parse(&inspected("container", &ids)?)?;
+    let (mut found, mut all) = (docker::inspect::<Container>("container", ids)?, Containers::new());
     found.sort_by(|left, right| left.id.cmp(&right.id));
     for container in found {
-        if let Some(service) = container.config.labels.get("com.docker.compose.service") {
+        if let Some(service) = container.config.labels.get(SERVICE_LABEL) {
             all.entry(service.clone()).or_default().push(container);
         }
     }
@@ -176,28 +242,20 @@ pub(super) fn inspect<'a>(ids: impl Iterator<Item = &'a String>) -> Result<Conta
 
 /// The IDs of the images with these names, as far as they exist.
 pub(super) fn images(names: &BTreeSet<&String>) -> Result<BTreeMap<String, String>, Failure> {
-    #[derive(Deserialize)]
-    struct Image {
-        #[serde(rename = "Id")]
-        id: String,
-    }
+    Ok(inspect_images(names)?.into_iter().map(|(name, it)| (name, it.id)).collect())
+}
+
+/// The images with these names, as far as they exist.
+pub(super) fn inspect_images(
+    names: &BTreeSet<&String>,
+) -> Result<BTreeMap<String, Image>, Failure> {
     let names = Vec::from_iter(names.iter().copied());
-    if names.is_empty() {
-        return Ok(BTreeMap::new());
-    }
-    let found: Vec<Image> = sources::parse(&inspected("image", &names)?)?;
+    let found: Vec<Image> = docker::inspect("image", names.iter().copied())?;
     if found.len() == names.len() || found.is_empty() {
-        return Ok(names.into_iter().cloned().zip(found.into_iter().map(|it| it.id)).collect());
+        return Ok(names.into_iter().cloned().zip(found).collect());
     }
     // The output doesn't say which ones are missing.
     let (first, second) = names.split_at(names.len() / 2);
-    let half = |it: &[&String]| images(&it.iter().copied().collect());
+    let half = |it: &[&String]| inspect_images(&it.iter().copied().collect());
     Ok(half(first)?.into_iter().chain(half(second)?).collect())
-}
-
-/// The command fails for an object that doesn't exist, but still prints the others.
-fn inspected(kind: &str, names: &[&String]) -> Result<String, Failure> {
-    let done = Command::new("docker").args([kind, "inspect", "--"]).args(names).output();
-    let done = done.map_err(|it| Failure::Failed(format!("can't run docker: {it}")))?;
-    Ok(String::from_utf8_lossy(&done.stdout).into())
 }

@@ -15,6 +15,7 @@ use std::{
 use netnode_api::files::{self, Fsync};
 
 use super::super::{
+    super::docker::resolve,
     definition::{MAX_BYTES, read_content},
     digest,
     versions::{Kind, Stamp},
@@ -24,15 +25,6 @@ pub(super) const PRIVATE_DIRECTORY: u32 = 0o700;
 /// The permissions of the missing directories above a project. The project's own directory keeps it private.
 const PARENT_MODE: u32 = 0o755;
 
-/// Resolves the symbolic links in the part of a path that exists.
-pub(super) fn resolve(path: &Path) -> PathBuf {
-    let resolved = |it: &Path| {
-        let real = it.canonicalize().ok()?;
-        Some(real.components().chain(path.strip_prefix(it).ok()?.components()).collect())
-    };
-    path.ancestors().find_map(resolved).unwrap_or_else(|| path.to_owned())
-}
-
 /// The place of a project's path, with no symbolic link before its last component.
 pub(super) fn locate(directory: &Path, path: &Path, is_followed: bool) -> PathBuf {
     let whole = directory.join(path);
@@ -40,6 +32,11 @@ pub(super) fn locate(directory: &Path, path: &Path, is_followed: bool) -> PathBu
         Some((parent, name)) => resolve(parent).join(name),
         None => resolve(&whole),
     }
+}
+
+/// Whether all users can enter a directory and its parents.
+pub(super) fn is_reachable(directory: &Path) -> bool {
+    directory.ancestors().all(|it| it.metadata().is_ok_and(|it| it.mode() & 1 != 0))
 }
 
 /// Returns `None` if the path doesn't exist.

@@ -82,7 +82,7 @@ pub(super) async fn prepare(
         }
         config
     } else {
-        copy.netdbctl(&[], lines)?;
+        copy.netdbctl(&[], None, lines)?;
         copy.state.prepared = prepared(&request, copy, &client.projects().await?);
         Config::read(copy, request.services.keys())?
     };

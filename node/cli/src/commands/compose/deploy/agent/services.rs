@@ -19,10 +19,11 @@ use super::{
         super::{
             assignment::version_of,
             docker::{self, compose_version},
+            now_us,
         },
         messages::{Outcome, Preparation, Report},
     },
-    checkout::{Checkout, Started, now_us},
+    checkout::{Checkout, Started},
     config::Config,
     containers::{self, Container, Containers, Mount},
     output::{self, Lines},

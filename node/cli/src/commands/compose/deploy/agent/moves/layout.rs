@@ -1,0 +1,135 @@
+//! Decides which mounts of the moving services are copied, from this host's own Compose files.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+use netnode_api::compose::{DataStore, MountContent, VOLUMES_LABEL, has_shared_storage};
+
+use super::{Site, stores::is_vacant};
+use crate::{
+    commands::compose::{
+        deploy::{STATE_DIRECTORY, moves::steps::Layout},
+        docker::{self, resolve},
+        model::{Mount, Project, Service, unescape},
+        sources,
+    },
+    failure::Failure,
+};
+
+/// The treatment of one mount.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Treatment {
+    Copy(DataStore),
+    /// The target must have its own content at this path.
+    Provide(PathBuf),
+    /// The mount has no data of this host.
+    Ignore,
+    Refuse(String),
+}
+
+pub(super) fn read(site: &Site<'_>, services: &BTreeSet<String>) -> Result<Layout, Failure> {
+    let mut config = site.unplaced_compose();
+    config.args(["--profile", "*", "config", "--format", "json", "--no-consistency"]);
+    let mut project: Project =
+        sources::parse(&docker::stdout_of("compose config", config.output())?)?;
+    // Compose uses an existing volume, whatever the file says about it.
+    let found = docker::volumes(project.volumes.values().map(|it| &it.name))?;
+    for volume in project.volumes.values_mut() {
+        if let Some(found) = found.get(&volume.name) {
+            (volume.driver, volume.driver_opts) = (found.driver.clone(), found.options.clone());
+        }
+    }
+    let mut layout = Layout::default();
+    if project.name != site.project {
+        layout.obstacles.push(format!(
+            "Compose names the project in {} {}. Add `COMPOSE_PROJECT_NAME={}` to the project's .env file",
+            site.copy.directory().display(),
+            project.name,
+            site.project
+        ));
+    }
+    for (name, service) in project.services.iter().filter(|it| services.contains(it.0)) {
+        let built = || format!("{}-{name}", project.name);
+        let image = if service.image.is_empty() { built() } else { service.image.clone() };
+        layout.images.insert(name.clone(), image);
+        for mount in &service.volumes {
+            let target = unescape(mount.target.trim_end_matches('/'));
+            let treatment = treat(&project, (service, mount), site.copy.directory());
+            if !matches!(treatment, Treatment::Copy(_)) && !mount.source.as_os_str().is_empty() {
+                layout.uncopied.insert(target.clone());
+            }
+            match treatment {
+                Treatment::Copy(store) => {
+                    layout.copied.entry(name.clone()).or_default().insert(target, store);
+                }
+                Treatment::Provide(path) if !is_vacant(&path) => {
+                    let path = path.display().to_string();
+                    layout.provided.entry(name.clone()).or_default().insert(target, path);
+                }
+                Treatment::Refuse(why) => layout.obstacles.push(format!("service {name} {why}")),
+                Treatment::Provide(_) | Treatment::Ignore => {}
+            }
+        }
+    }
+    // A read-only path inside the data arrives with it.
+    let copied = layout.copied.values().flat_map(|it| it.values()).filter_map(|it| match it {
+        DataStore::Path(path) => Some(site.copy.directory().join(path)),
+        DataStore::Volume(_) => None,
+    });
+    let copied: Vec<_> = copied.collect();
+    for provided in layout.provided.values_mut() {
+        provided.retain(|_, path| !copied.iter().any(|it| Path::new(path).starts_with(it)));
+    }
+    Ok(layout)
+}
+
+pub(super) fn treat(
+    project: &Project,
+    (service, mount): (&Service, &Mount),
+    directory: &Path,
+) -> Treatment {
+    let is_left = mount.read_only || has_shared_storage(&service.labels);
+    let path = project.host_path(mount).map(|it| PathBuf::from(unescape(&it.to_string_lossy())));
+    let refuse = |what: String, change: &str| {
+        Treatment::Refuse(format!(
+            "writes to {what}. {change}If all hosts share that storage, give the service the label `{VOLUMES_LABEL}: \
+             shared`. If it only reads there, add `:ro` to the mount. Otherwise copy the data yourself, and use \
+             `netdbctl compose promote`"
+        ))
+    };
+    if let Some(volume) = project.volume(mount) {
+        let (name, is_local) = (&volume.name, matches!(&*volume.driver, "" | "local"));
+        let file_system = volume.driver_opts.get("type").map(String::as_str);
+        return match MountContent::of_volume(&volume.driver, file_system) {
+            MountContent::Data if volume.driver_opts.is_empty() => {
+                Treatment::Copy(DataStore::Volume(name.clone()))
+            }
+            _ if is_left => path.map_or(Treatment::Ignore, Treatment::Provide),
+            MountContent::Data => refuse(format!("volume {name}, which has `driver_opts`"), ""),
+            _ if is_local => Treatment::Ignore,
+            _ => refuse(format!("volume {name} of the driver {}", volume.driver), ""),
+        };
+    }
+    let is_data = |it: &PathBuf| MountContent::of_bind(it) == MountContent::Data;
+    let Some(path) = path.filter(|it| mount.kind == "bind" && is_data(it)) else {
+        return Treatment::Ignore;
+    };
+    let (real, root, shown) = (resolve(&path), resolve(directory), path.display());
+    let relative = path.strip_prefix(directory).or_else(|_| path.strip_prefix(&root));
+    match relative {
+        _ if is_left => Treatment::Provide(path),
+        _ if real == root => refuse(
+            "the project's directory itself".into(),
+            "To move the data, put it into a subdirectory, and mount that. ",
+        ),
+        Ok(relative) if root.join(relative) != real => {
+            refuse(format!("{shown}, which is a symbolic link to {}", real.display()), "")
+        }
+        Ok(relative) if !relative.starts_with(STATE_DIRECTORY) => {
+            Treatment::Copy(DataStore::Path(relative.into()))
+        }
+        _ => refuse(format!("{shown}, which is outside the project's directory"), ""),
+    }
+}

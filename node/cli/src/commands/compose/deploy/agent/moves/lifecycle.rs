@@ -1,0 +1,347 @@
+//! Stops, removes and starts the containers of a move.
+//!
+//! Compose can't be told which anonymous volume to use, but it keeps the volumes of a container that it replaces. A
+//! *carrier* is a container that has only those volumes, and can't run.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use netnode_api::{
+    client::{Client, ClientError},
+    compose::{Move, MovePhase, MovedContainer},
+    error::Code,
+};
+use netnode_lifecycle::docker::COMPOSE_PROJECT;
+use tokio::time::{Instant, sleep};
+
+use super::{
+    super::{
+        containers::{self, Container, NUMBER_LABEL, SERVICE_LABEL},
+        output::{self, Lines},
+    },
+    Site,
+    stores::Stores,
+    survey::anonymous_volumes,
+};
+use crate::{
+    commands::compose::{
+        assignment::words,
+        deploy::{
+            messages::{Goal, Outcome},
+            moves::steps::{Launch, Remains},
+        },
+        docker,
+    },
+    failure::Failure,
+};
+
+const HASH_LABEL: &str = "com.docker.compose.config-hash";
+/// The hash of a carrier. No service has it, so Compose always replaces the carrier.
+const CARRIER_HASH: &str = "netnode-carrier";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a host may take to publish or learn the names of a running container.
+const NAMES_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The last start of each container, by ID.
+pub(super) type Starts = BTreeMap<String, String>;
+
+pub(super) fn starts(all: &[Container]) -> Starts {
+    all.iter().map(|it| (it.id.clone(), it.state.started_at.clone())).collect()
+}
+
+fn is_carrier(container: &Container) -> bool {
+    container.config.labels.get(HASH_LABEL).is_some_and(|it| it == CARRIER_HASH)
+}
+
+fn service_of(container: &Container) -> Option<&String> {
+    container.config.labels.get(SERVICE_LABEL)
+}
+
+/// Runs a Docker command on these containers, if there are any.
+fn on_all<'a>(words: &[&str], all: impl IntoIterator<Item = &'a Container>) -> Result<(), Failure> {
+    let ids: Vec<_> = all.into_iter().map(|it| &*it.id).collect();
+    if ids.is_empty() { Ok(()) } else { docker::run(&[words, &ids].concat()).map(drop) }
+}
+
+/// Names a container that lacks one of the record's anonymous volumes.
+fn with_other_volumes<'a>(record: &Move, found: &'a [Container]) -> Option<&'a str> {
+    let differs = |container: &&Container| {
+        let number = container.config.labels.get(NUMBER_LABEL);
+        let mut all = record.containers.iter();
+        let recorded =
+            all.find(|it| (Some(&it.service), Some(&it.number)) == (service_of(container), number));
+        let volumes = anonymous_volumes(container);
+        recorded
+            .iter()
+            .flat_map(|it| &it.anonymous_volumes)
+            .any(|(path, name)| volumes.get(path) != Some(name))
+    };
+    found.iter().find(differs).map(Container::name)
+}
+
+/// See [`Step::Stop`](super::Step::Stop). `stopped` has the surveyed containers, and gets their last starts.
+pub(super) fn stop(
+    site: &Site<'_>,
+    record: &Move,
+    stopped: &mut Option<Starts>,
+    lines: Lines<'_>,
+) -> Result<BTreeSet<String>, Failure> {
+    let mut found = site.containers(record)?;
+    if let Some(new) =
+        found.iter().find(|it| stopped.as_ref().is_some_and(|known| !known.contains_key(&it.id)))
+    {
+        return Err(Failure::Failed(format!("container {} has just been created", new.name())));
+    }
+    on_all(&["update", "--restart=no"], found.iter().filter(|it| it.restart_policy() != "no"))?;
+    if found.iter().any(Container::is_active) {
+        // Compose stops dependents first, and runs their hooks.
+        let mut command = site.unplaced_compose();
+        output::step(command.args(["stop", "--"]).args(&record.services), lines)
+            .map_err(Failure::Failed)?;
+        found = site.containers(record)?;
+        // It skips a container that is paused or waiting for its restart.
+        if found.iter().any(Container::is_active) {
+            on_all(&["stop"], found.iter().filter(|it| it.is_active()))?;
+            found = site.containers(record)?;
+        }
+    }
+    *stopped = Some(starts(&found));
+    let killed = found.iter().filter(|it| it.was_killed()).filter_map(service_of);
+    Ok(killed.filter(|it| record.running.contains(*it)).cloned().collect())
+}
+
+/// Removes the stopped containers. An image keeps the files that a container has outside its mounts.
+pub(super) fn remove(site: &Site<'_>, record: &Move, stopped: &Starts) -> Result<(), Failure> {
+    let found = site.containers(record)?;
+    let has_run =
+        |it: &&Container| it.is_active() || stopped.get(&it.id) != Some(&it.state.started_at);
+    if let Some(name) = found.iter().find(has_run).map(Container::name) {
+        return Err(Failure::Failed(format!("container {name} was started during the move")));
+    }
+    if let Some(why) = Stores::find(site.copy.directory(), record)?.other_users(&found)?.pop() {
+        return Err(Failure::Failed(why));
+    }
+    let is_present = |it: &&MovedContainer| found.iter().any(|found| found.name() == it.name);
+    for container in record.containers.iter().filter(|it| it.has_own_files).filter(is_present) {
+        docker::run(&["commit", &container.name, &image_of(container, record)]).map_err(|why| {
+            Failure::Failed(format!(
+                "{why}. If you don't need the container's files outside its mounts, run `docker rm {}` there",
+                container.name
+            ))
+        })?;
+    }
+    // Docker refuses to remove a container that has just been started.
+    on_all(&["rm"], &found)
+}
+
+fn image_of(container: &MovedContainer, record: &Move) -> String {
+    format!("netnode-moved:{:.100}-{}", container.name, record.id)
+}
+
+/// Creates a carrier for each missing container with anonymous volumes.
+pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(), Failure> {
+    // Docker would replace a missing volume or path with an empty one.
+    if record.target.id == site.host_id {
+        stores.require_all()?;
+    }
+    let found = site.containers(record)?;
+    let is_missing = |it: &&MovedContainer| {
+        !it.anonymous_volumes.is_empty()
+            && !found.iter().any(|found| {
+                (service_of(found), found.config.labels.get(NUMBER_LABEL))
+                    == (Some(&it.service), Some(&it.number))
+            })
+    };
+    let missing: Vec<_> = record.containers.iter().filter(is_missing).collect();
+    let images = containers::inspect_images(&missing.iter().map(|it| &it.image).collect())?;
+    for container in missing {
+        let labels = [
+            (COMPOSE_PROJECT, site.project),
+            (SERVICE_LABEL, &container.service),
+            (NUMBER_LABEL, &container.number),
+            (HASH_LABEL, CARRIER_HASH),
+            ("com.docker.compose.oneoff", "False"),
+        ];
+        let mut options = Vec::from(labels.map(|(name, value)| format!("--label={name}={value}")));
+        let volumes = &container.anonymous_volumes;
+        options.extend(volumes.iter().map(|(path, name)| format!("--volume={name}:{path}:nocopy")));
+        // Otherwise Docker creates a further volume for each of the image's paths.
+        let paths =
+            images.get(&container.image).into_iter().flat_map(|it| it.config.volumes.keys());
+        let paths = paths.filter(|it| !volumes.contains_key(it.trim_end_matches('/')));
+        options.extend(paths.map(|it| format!("--tmpfs={it}")));
+        let fixed = [
+            "create",
+            "--network=none",
+            "--entrypoint=/run-docker-compose-up",
+            "--name",
+            &container.name,
+        ];
+        let options: Vec<_> = options.iter().map(String::as_str).collect();
+        docker::run(&[&fixed, &*options, &["--", &container.image]].concat())?;
+    }
+    Ok(())
+}
+
+pub(super) fn restore(site: &Site<'_>, record: &Move) -> Result<(), Failure> {
+    for found in
+        site.containers(record)?.iter().filter(|it| it.restart_policy() == "no" && !is_carrier(it))
+    {
+        let before =
+            record.containers.iter().find(|it| it.name == found.name() && it.restart != "no");
+        before.map(|it| on_all(&["update", "--restart", &it.restart], [found])).transpose()?;
+    }
+    Ok(())
+}
+
+/// Starts the services that were running, and creates the containers of the others.
+pub(super) async fn start(
+    site: &Site<'_>,
+    record: &Move,
+    lines: Lines<'_>,
+) -> Result<Launch, Failure> {
+    let projects = site.client.projects().await?;
+    let placement = projects.own_placement(site.project).cloned().unwrap_or_default();
+    let found = site.containers(record)?;
+    let existed = record.containers.iter().map(|it| &it.service).chain(&record.running);
+    let existed: BTreeSet<_> = existed.filter(|it| placement.services.contains(*it)).collect();
+    let carried: BTreeSet<_> =
+        found.iter().filter(|it| is_carrier(it)).filter_map(service_of).collect();
+    let started: Vec<_> =
+        existed.iter().copied().filter(|it| record.running.contains(*it)).collect();
+    let mut up = |option: &str, names: Vec<&String>| {
+        let mut command = site.copy.compose();
+        command.args(["up", "--detach", "--no-deps", "--no-build", "--pull=never", option, "--"]);
+        if names.is_empty() { Ok(()) } else { output::step(command.args(names), lines) }
+    };
+    // Only a carrier is replaced, because any other container has its own files. A job needs no idle container.
+    let stays_stopped = |name: &&String| {
+        !started.contains(name)
+            && !placement.jobs.contains(*name)
+            && found.iter().all(|it| service_of(it) != Some(*name))
+    };
+    let created = existed.iter().copied().filter(|it| carried.contains(it) || stays_stopped(it));
+    let mut done = up("--no-start", created.collect());
+    if let Some(name) = with_other_volumes(record, &site.containers(record)?) {
+        let volumes = record.containers.iter().flat_map(|it| it.anonymous_volumes.values());
+        done = done.and(Err(format!(
+            "container {name} lacks its anonymous volumes ({}). Remove that container",
+            words(volumes)
+        )));
+    }
+    if let Err(why) = done.and_then(|()| up("--no-recreate", started.clone())) {
+        return Ok(Launch { failure: Some(why), ..Launch::default() });
+    }
+    let awaited = started.into_iter().filter(|it| !placement.jobs.contains(*it)).collect();
+    await_backends(site, (record, &awaited), lines).await
+}
+
+/// Waits until the containers are healthy, and netnode has published them.
+async fn await_backends(
+    site: &Site<'_>,
+    (record, services): (&Move, &BTreeSet<&String>),
+    lines: Lines<'_>,
+) -> Result<Launch, Failure> {
+    let (mut reminded, mut launch) = (Instant::now(), Launch::default());
+    let found = loop {
+        let mut found = site.containers(record)?;
+        found.retain(|it| service_of(it).is_some_and(|it| services.contains(it)));
+        let outcomes = found.iter().filter(|it| it.has_health_check() || !it.is_running());
+        let outcomes: Vec<_> = outcomes.map(|it| (it.name(), it.outcome(Goal::Healthy))).collect();
+        launch.failure = outcomes.iter().find_map(|it| match it {
+            (name, Some(Outcome::Failed(why))) => Some(format!("container {name} failed: {why}")),
+            _ => None,
+        });
+        match outcomes.iter().find(|it| it.1.is_none()) {
+            _ if launch.failure.is_some() => return Ok(launch),
+            None => break found,
+            Some((name, _)) if reminded.elapsed() >= REMINDER_INTERVAL => {
+                lines(format!("still waiting until {name} is healthy"));
+                reminded = Instant::now();
+            }
+            Some(_) => sleep(HEALTH_INTERVAL).await,
+        }
+    };
+    let (ids, deadline) = (
+        Vec::from_iter(found.iter().flat_map(Container::endpoints)),
+        Instant::now() + NAMES_TIMEOUT,
+    );
+    loop {
+        let mut endpoints = site.client.endpoints().await?;
+        endpoints
+            .retain(|it| it.key.as_ref().is_some_and(|key| ids.iter().any(|id| key.ends_with(id))));
+        let backends = endpoints
+            .iter()
+            .filter_map(|it| it.backend.as_ref())
+            .filter(|it| it.health == "healthy");
+        if backends.clone().count() == endpoints.len() || Instant::now() >= deadline {
+            return Ok(Launch {
+                services: backends.map(|it| it.service.clone()).collect(),
+                ..launch
+            });
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// See [`Step::AwaitNames`](super::Step::AwaitNames). A host that isn't on a service's network has no names to wait for.
+pub(super) async fn await_names(
+    client: &Client,
+    host_id: &str,
+    names: &BTreeSet<String>,
+) -> Result<bool, Failure> {
+    let deadline = Instant::now() + NAMES_TIMEOUT;
+    for name in names {
+        loop {
+            match client.service(name).await.map(|it| it.backends) {
+                Ok(Some(all)) if !all.iter().any(|it| it.node.id == host_id && it.is_ready()) => {}
+                Err(ClientError::Refused(it)) if it.code == Code::NotFound => {}
+                _ => break,
+            }
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(true)
+}
+
+/// See [`Step::Retire`](super::Step::Retire).
+pub(super) fn retire(record: &Move, stores: &Stores, lines: Lines<'_>) -> Result<Remains, Failure> {
+    if let Some(why) = stores.other_users(&[])?.pop() {
+        return Err(Failure::Failed(why));
+    }
+    let images: Vec<_> = record
+        .containers
+        .iter()
+        .filter(|it| it.has_own_files)
+        .map(|it| image_of(it, record))
+        .collect();
+    let images = containers::images(&images.iter().collect())?.into_keys().collect();
+    Ok(Remains { images, ..stores.set_aside(&format!("moved-{}", record.id), lines)? })
+}
+
+/// See [`Step::Discard`](super::Step::Discard).
+pub(super) fn discard(
+    site: &Site<'_>,
+    record: &Move,
+    lines: Lines<'_>,
+) -> Result<Remains, Failure> {
+    on_all(&["rm"], site.containers(record)?.iter().filter(|it| is_carrier(it)))?;
+    let stores = Stores::find(site.copy.directory(), record)?;
+    if record.phase == MovePhase::Copying {
+        stores.remove_staging()?;
+        return stores.remove_unused().map(|()| Remains::default());
+    }
+    // If the source is lost, this is the only copy.
+    if let Some(why) = stores.other_users(&[])?.pop() {
+        return Err(Failure::Failed(why));
+    }
+    stores.install()?;
+    stores.set_aside(&format!("cancelled-{}", record.id), lines)
+}
