@@ -62,7 +62,7 @@ pub(super) fn send_output(
 /// Writes the chunks that arrive to the input of `command`. That program has ended when this function returns.
 pub(super) fn receive_input(command: &mut Command, input: &mut dyn BufRead) -> Result<(), Failure> {
     let mut program = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::null()))?;
-    let mut archive = program.child.stdin.take().ok_or(Failure::Stopped)?;
+    let mut archive = program.child.stdin.take();
     let mut chunk = vec![0; MAX_CHUNK_BYTES];
     let mut pass_on = || loop {
         let bytes = match receive(input, true)? {
@@ -73,11 +73,16 @@ pub(super) fn receive_input(command: &mut Command, input: &mut dyn BufRead) -> R
         alarm::set(SILENCE_TIMEOUT_S);
         input.read_exact(bytes)?;
         alarm::cancel();
-        archive.write_all(bytes)?;
         // After a full disk, tar would go on to the end of the archive, and fail for every file.
-        if program.errors.is_finished() && program.child.try_wait()?.is_none_or(|it| !it.success())
+        if archive
+            .as_mut()
+            .is_some_and(|it| it.write_all(bytes).is_err() || program.errors.is_finished())
         {
-            return Err(Failure::Closed);
+            archive = None;
+            // A program may succeed before the padding of its archive has arrived.
+            if !program.child.wait()?.success() {
+                return Err(Failure::Closed);
+            }
         }
     };
     let passed = pass_on();
