@@ -101,7 +101,7 @@ services:
 }
 
 /// A project whose service `app` has these read-only mounts, and whose `db` writes to `data/db`.
-fn stack(directory: &Path, mounts: &[&str]) -> Stack {
+pub(super) fn stack(directory: &Path, mounts: &[&str]) -> Stack {
     let mount = |path: &str, read_only| json!({ "type": "bind", "source": directory.join(path), "read_only": read_only });
     let mounts: Vec<_> = mounts.iter().map(|it| mount(it, true)).collect();
     let project = project(

@@ -5,6 +5,8 @@ mod layout;
 mod lifecycle;
 mod stores;
 mod survey;
+mod vacancy;
+mod volumes;
 
 use std::{io::BufRead, path::Path, process::Command};
 

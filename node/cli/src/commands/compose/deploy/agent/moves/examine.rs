@@ -8,7 +8,8 @@ use nix::sys::statvfs::statvfs;
 use super::{
     super::{checkout::failed, containers, paths},
     Site,
-    stores::{Stores, is_vacant},
+    stores::Stores,
+    vacancy::is_vacant,
 };
 use crate::{
     commands::compose::{

@@ -7,7 +7,7 @@ use std::{
 
 use netnode_api::compose::{DataStore, MountContent, VOLUMES_LABEL, has_shared_storage};
 
-use super::{Site, stores::is_vacant};
+use super::{Site, vacancy::is_vacant};
 use crate::{
     commands::compose::{
         deploy::{STATE_DIRECTORY, moves::steps::Layout},

@@ -110,6 +110,7 @@ pub(super) fn stop(
         }
     }
     *stopped = Some(starts(&found));
+    Stores::find(site.copy.directory(), record)?.volumes.enter_shelters()?;
     let killed = found.iter().filter(|it| it.was_killed()).filter_map(service_of);
     Ok(killed.filter(|it| record.running.contains(*it)).cloned().collect())
 }
@@ -147,6 +148,8 @@ pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(
     // Docker would replace a missing volume or path with an empty one.
     if record.target.id == site.host_id {
         stores.require_all()?;
+    } else {
+        stores.volumes.leave_shelters()?;
     }
     let found = site.containers(record)?;
     let is_missing = |it: &&MovedContainer| {
@@ -336,7 +339,7 @@ pub(super) fn discard(
     let stores = Stores::find(site.copy.directory(), record)?;
     if record.phase == MovePhase::Copying {
         stores.remove_staging()?;
-        return stores.remove_unused().map(|()| Remains::default());
+        return stores.volumes.remove_unused().map(|()| Remains::default());
     }
     // If the source is lost, this is the only copy.
     if let Some(why) = stores.other_users(&[])?.pop() {

@@ -6,23 +6,27 @@
 use std::{
     collections::BTreeMap,
     fs::{self, DirBuilder, File},
-    io::{self, BufRead, ErrorKind},
+    io::{self, BufRead},
     os::unix::fs::{DirBuilderExt, MetadataExt, lchown},
     path::{Path, PathBuf},
     thread,
 };
 
-use netnode_api::compose::{DataStore, Move, is_anonymous_volume};
+use netnode_api::compose::{DataStore, Move};
 use nix::unistd::syncfs;
 
-use super::super::{checkout::failed, containers::Container, output::Lines, stream, tree};
+use super::{
+    super::{checkout::failed, containers::Container, output::Lines, stream, tree},
+    vacancy::{is_vacant, rename},
+    volumes::{self, Volumes},
+};
 use crate::{
     commands::compose::{
         deploy::{
             digest,
             moves::steps::{Digests, Measured, Remains},
         },
-        docker::{self, Volume, resolve},
+        docker::{self, resolve},
     },
     failure::Failure,
 };
@@ -34,34 +38,21 @@ const SHELTER_MODE: u32 = 0o750;
 pub(super) struct Stores {
     /// The place of each store. A volume that doesn't exist has none.
     paths: BTreeMap<DataStore, Option<PathBuf>>,
-    volumes: BTreeMap<String, Volume>,
+    pub(super) volumes: Volumes,
     /// The project's directory, without symbolic links.
     root: PathBuf,
 }
 
-/// Whether a path is missing, or is an empty file or directory.
-pub(super) fn is_vacant(path: &Path) -> bool {
-    match path.metadata() {
-        Ok(found) if found.is_dir() => fs::read_dir(path).is_ok_and(|mut it| it.next().is_none()),
-        Ok(found) => found.is_file() && found.len() == 0,
-        Err(error) => error.kind() == ErrorKind::NotFound && !path.is_symlink(),
-    }
-}
-
 impl Stores {
     pub(super) fn find(directory: &Path, record: &Move) -> Result<Self, Failure> {
-        let volumes = docker::volumes(record.stores.iter().filter_map(|it| match it {
+        let names = record.stores.iter().filter_map(|it| match it {
             DataStore::Volume(name) => Some(name),
             DataStore::Path(_) => None,
-        }))?;
-        let root = resolve(directory);
+        });
+        let (volumes, root) = (Volumes::find(names)?, resolve(directory));
         let locate = |store: &DataStore| match store {
             DataStore::Path(path) => Some(root.join(path)),
-            DataStore::Volume(name) => {
-                let path = &volumes.get(name)?.mountpoint;
-                let real = path.parent().map(resolve).zip(path.file_name());
-                Some(real.map_or(path.clone(), |(parent, name)| parent.join(name)))
-            }
+            DataStore::Volume(name) => volumes.data(name),
         };
         let paths = record.stores.iter().map(|it| (it.clone(), locate(it))).collect();
         Ok(Self { paths, volumes, root })
@@ -84,13 +75,17 @@ impl Stores {
 
     pub(super) fn labels(&self, store: &DataStore) -> BTreeMap<String, String> {
         let DataStore::Volume(name) = store else { return BTreeMap::new() };
-        self.volumes.get(name).map_or_default(|it| it.labels.clone())
+        self.volumes.labels(name)
     }
 
     /// The place of a store that must exist.
     fn required(&self, store: &DataStore) -> Result<&PathBuf, Failure> {
         let path = self.path(store).filter(|it| it.exists());
-        path.ok_or_else(|| Failure::Failed(format!("{store} has been removed")))
+        path.ok_or_else(|| {
+            Failure::Failed(format!(
+                "{store} has been removed. Restore it, from the other host or a backup"
+            ))
+        })
     }
 
     pub(super) fn require_all(&self) -> Result<(), Failure> {
@@ -118,9 +113,7 @@ impl Stores {
                 ));
             }
         }
-        let special =
-            self.volumes.iter().filter(|(_, it)| it.driver != "local" || !it.options.is_empty());
-        obstacles.extend(special.map(|(name, _)| {
+        obstacles.extend(self.volumes.unreachable().map(|name| {
             format!("volume {name} has a driver or options there, so its data can't be reached. Move the data yourself")
         }));
         Ok([obstacles, self.other_users(own)?].concat())
@@ -181,7 +174,7 @@ impl Stores {
     /// Creates the volume, or the directories above the path.
     fn prepare(&mut self, data: &Measured) -> Result<PathBuf, Failure> {
         let path = match (&data.store, self.path(&data.store)) {
-            (DataStore::Volume(name), None) => create_volume(name, &data.labels)?,
+            (DataStore::Volume(name), None) => volumes::create(name, &data.labels)?,
             (store, path) => {
                 path.cloned().ok_or_else(|| Failure::Failed(format!("{store} is unknown")))?
             }
@@ -239,21 +232,7 @@ impl Stores {
         Ok(())
     }
 
-    /// Removes the anonymous volumes that have no content.
-    pub(super) fn remove_unused(&self) -> Result<(), Failure> {
-        for (store, path) in self.located() {
-            if let DataStore::Volume(name) = store
-                && is_anonymous_volume(name)
-                && is_vacant(path)
-            {
-                docker::run(&["volume", "rm", "--", name])?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds `suffix` to the name of every store with content. Docker can't rename a volume, so its directory goes to a
-    /// new volume.
+    /// Adds `suffix` to the name of every store with content.
     pub(super) fn set_aside(&self, suffix: &str, lines: Lines<'_>) -> Result<Remains, Failure> {
         let (mut remains, mut names) = (Remains::default(), Vec::new());
         for (store, path) in &self.paths {
@@ -261,12 +240,7 @@ impl Stores {
             match store {
                 DataStore::Volume(name) => {
                     let aside = format!("{name}.{suffix}");
-                    if let Some(path) = with_content {
-                        rename(path, &create_volume(&aside, &BTreeMap::new())?)?;
-                    }
-                    if path.is_some() {
-                        docker::run(&["volume", "rm", "--", name])?;
-                    }
+                    self.volumes.rename(name, &aside)?;
                     names.push(aside);
                 }
                 DataStore::Path(relative) => {
@@ -283,16 +257,6 @@ impl Stores {
     }
 }
 
-/// Returns the volume's directory. An existing volume stays as it is.
-fn create_volume(name: &String, labels: &BTreeMap<String, String>) -> Result<PathBuf, Failure> {
-    let labels: Vec<_> =
-        labels.iter().map(|(name, value)| format!("--label={name}={value}")).collect();
-    let labels: Vec<_> = labels.iter().map(String::as_str).collect();
-    docker::run(&[&["volume", "create"], &*labels, &["--", name]].concat())?;
-    let found = docker::volumes([name])?.remove(name).map(|it| resolve(&it.mountpoint));
-    found.ok_or_else(|| Failure::Failed(format!("volume {name} has been removed")))
-}
-
 /// The directory in which the archive of `path` is unpacked.
 fn staging(path: &Path) -> PathBuf {
     let name = digest(path.file_name().unwrap_or_default().as_encoded_bytes());
@@ -301,15 +265,6 @@ fn staging(path: &Path) -> PathBuf {
 
 fn staged(path: &Path) -> PathBuf {
     staging(path).join(path.file_name().unwrap_or_default())
-}
-
-/// Renames durably, unless the destination has content.
-fn rename(from: &Path, to: &Path) -> Result<(), Failure> {
-    let sync = |path: &Path| File::open(path.parent().unwrap_or(path))?.sync_all();
-    let renamed =
-        if is_vacant(to) { fs::rename(from, to) } else { Err(ErrorKind::AlreadyExists.into()) };
-    let renamed = renamed.and_then(|()| sync(to)).and_then(|()| sync(from));
-    renamed.map_err(|it| failed("rename", from, &format!("{}: {it}", to.display())))
 }
 
 fn mount_points() -> io::Result<Vec<PathBuf>> {
