@@ -1,18 +1,11 @@
 //! Tests that the names of a service stay with its data.
 
-use std::fs;
-
 use anyhow::ensure;
-use netdb_tests::{
-    command,
-    engines::{IMAGE, Machine},
-    node::Node,
-    wait::until,
-};
+use netdb_tests::{command, engines::Machine, node::Node, wait::until};
 use tokio::process::Command;
 
 use crate::{
-    guides::{blocks, follow_in, save, wait_output},
+    guides::{save, wait_output},
     vendor_networks::{refused, run, start, start_copy, wait_names, wait_remedies},
 };
 
@@ -31,13 +24,6 @@ volumes: { data: {} }
 "#;
 
 const SOCKET: &str = "/run/netnode/docker.sock";
-const GUIDE: &str = include_str!("../../../docs/guides/move-a-database.md");
-/// The project of the guide. `db` serves the files in its volume.
-const GUIDE_FILE: &str = r#"services:
-  app: { image: bb, stop_signal: KILL, depends_on: [db] }
-  db: { image: bb, stop_signal: KILL, command: [httpd, -f, -h, /data], volumes: ["data:/data"] }
-volumes: { data: {} }
-"#;
 
 #[tokio::test]
 async fn after_down_a_database_keeps_its_names_on_all_networks_until_another_host_is_promoted() {
@@ -99,38 +85,8 @@ async fn check_without_netnode(host: &Machine, node: &mut Node, copy: &str) {
     node.start().await.unwrap();
 }
 
-#[tokio::test]
-async fn the_guide_moves_a_database_with_its_data_and_leaves_no_copy() {
-    let test = "the_guide_moves_a_database_with_its_data_and_leaves_no_copy";
-    let Some(engines) = start(test).await else { return };
-    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    let [pack, unpack, start_new, remove_old] = blocks(GUIDE).collect::<Vec<_>>()[..] else {
-        panic!("the guide has four code blocks")
-    };
-    save([a, b], "shop/compose.yml", GUIDE_FILE);
-    for (host, service) in [(a, "db"), (b, "app")] {
-        host.docker(&["tag", IMAGE, "busybox"]).await.unwrap();
-        run(host, &format!("netdbctl compose place {service} && docker compose up -d")).await;
-    }
-    run(a, "docker compose exec db sh -c 'echo 42 >/data/row'").await;
-    let read = "docker compose exec app timeout 4 wget -qO- db/row";
-    wait_output(b, "shop", read, "42").await;
-    wait_rows(&engines.cluster.nodes[1], &["db"]).await;
-
-    follow_in([a, b], "shop", pack).await;
-    fs::copy(a.folder().join("shop/db.tar"), b.folder().join("shop/db.tar")).unwrap();
-    follow_in([a, b], "shop", unpack).await;
-    let command = unpack.lines().find_map(|it| it.strip_prefix("b# ")).unwrap();
-    assert_eq!(run(b, &format!("! {command}")).await, "row", "existing data is not overwritten");
-    refused(b, "netdbctl compose place app db", "netdbctl compose promote db").await;
-    follow_in([a, b], "shop", start_new).await;
-    follow_in([a, b], "shop", remove_old).await;
-    wait_output(b, "shop", read, "42").await;
-    wait_rows(&engines.cluster.nodes[1], &["db"]).await;
-}
-
 /// Waits until a node knows exactly these instances of services.
-async fn wait_rows(node: &Node, expected: &[&str]) {
+pub(crate) async fn wait_rows(node: &Node, expected: &[&str]) {
     until(&format!("the instances are {expected:?}"), async || {
         let rows = node.client().projects().await?.instances.into_iter().map(|it| it.record);
         let found: Vec<_> =

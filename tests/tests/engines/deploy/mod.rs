@@ -2,6 +2,7 @@
 
 mod application;
 pub(crate) mod lab;
+mod moving;
 mod silence;
 
 use std::env;
