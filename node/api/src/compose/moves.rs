@@ -36,6 +36,8 @@ pub struct Move {
     pub containers: Vec<MovedContainer>,
     /// The data that is copied.
     pub stores: BTreeSet<DataStore>,
+    /// The volumes and paths that the Compose files give each service, by their paths in the container.
+    pub mounts: BTreeMap<String, BTreeMap<String, DataStore>>,
 }
 
 /// The source or the target of a [`Move`].
@@ -76,8 +78,6 @@ pub struct MovedContainer {
     pub restart: String,
     /// The names of its anonymous volumes, by their paths in the container.
     pub anonymous_volumes: BTreeMap<String, String>,
-    /// Whether it has changed files outside its mounts.
-    pub has_own_files: bool,
 }
 
 /// A place where a service keeps data.

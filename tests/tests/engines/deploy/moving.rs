@@ -22,7 +22,7 @@ services:
   options: { <<: *base, volumes: ["bound:/data"] }
   linked: { <<: *base, volumes: ["./link:/data"] }
   mounted: { <<: *base, volumes: ["./disk:/data"] }
-  db: { image: own, stop_grace_period: 0s, restart: "on-failure:3", volumes: ["data:/data", /anonymous, "./$$a b:/file"] }
+  db: { image: own, stop_grace_period: 0s, restart: "on-failure:3", volumes: ["data:/data", /anonymous, "./$$a b:/file"], ports: ["8099:80"] }
   backup: { <<: *base, volumes: ["data:/data:ro"] }
 volumes:
   data: {}
@@ -98,7 +98,12 @@ async fn an_unsafe_move_is_refused_and_a_cut_copy_is_never_committed() {
     assert_eq!(starts(a).await, before);
 
     run(a, CUT_TAR).await;
-    refused(a, &format!("{MOVE} db b"), &["db was killed", "differs in its", "To cancel"]).await;
+    refused(
+        a,
+        &format!("PATH=/usr/local/bin:$PATH {MOVE} db b"),
+        &["db was killed", "differs in its", "To cancel"],
+    )
+    .await;
     refused(a, "rm /usr/local/bin/tar; netdbctl doctor", &["move of backup, db", "unfinished"])
         .await;
     for command in ["up", "place db backup", "promote db", "undo --force"] {
@@ -121,23 +126,74 @@ async fn check_refusals(a: &Machine, b: &Machine) {
     ] {
         refused(a, &format!("{MOVE} {service} b"), &[why, "stopped no service"]).await;
     }
-    b.shell(
-        "docker run --name old -v shop_data:/data bb sh -c 'touch /data/stale /changed' && docker commit old own && \
-         docker rm old",
-    )
-    .await
-    .unwrap();
+    let other = "docker run --rm -v shop_data:/data bb touch /data/stale && docker run -d --name old -p 8099:80 bb && \
+                 docker commit --change 'ENV VERSION=2' old own";
+    b.shell(other).await.unwrap();
     run(a, "docker create --name foreign -v shop_data:/data bb; sed -i 's,a b:/file,other:/file,' compose.yml").await;
     let reasons = [
         "host b: volume shop_data is not empty",
         "host a: container foreign also uses volume shop_data",
         "another mount at /file",
         "image own differs",
+        "couldn't publish 0.0.0.0:8099",
     ];
     refused(a, &format!("{MOVE} db b"), &reasons).await;
     run(a, "docker rm foreign; sed -i 's,other:/file,a b:/file,' compose.yml").await;
-    b.shell("docker volume rm shop_data && docker image rm own").await.unwrap();
+    b.shell("docker volume rm shop_data && docker rm -f old && docker image rm own").await.unwrap();
     let plan = run(a, "netdbctl compose move db b --dry-run").await;
     assert!(plan.contains("Moving backup, db") && plan.contains("image own"), "{plan}");
     assert_eq!(b.shell("docker volume ls -q; ls /srv | grep shop || :").await.unwrap(), "");
+}
+
+/// Two replicas, which save a file outside their mounts when they stop.
+const SAVING_FILE: &str = r#"services:
+  db:
+    image: bb
+    command: sh -c 'trap "echo saved >/dump; exit" TERM; hostname >>/anonymous/rows; sleep 3600 & wait'
+    volumes: ["data:/data", /anonymous]
+volumes: { data: {} }
+"#;
+const ROWS: &str = "for it in $(docker compose ps -q db); do docker exec $it head -qn1 /data/row /anonymous/rows; done | sort | xargs";
+
+/// A command that makes a host's Docker fail for these arguments, or for none.
+fn failing(arguments: &str) -> String {
+    format!(
+        r#"printf '#!/bin/sh\ncase "$*" in {arguments}) exit 1;; esac; exec /usr/bin/docker "$@"' >/usr/local/bin/docker
+chmod +x /usr/local/bin/docker"#
+    )
+}
+
+#[tokio::test]
+async fn an_unfinished_move_never_starts_a_service_on_deleted_or_other_data() {
+    let test = "an_unfinished_move_never_starts_a_service_on_deleted_or_other_data";
+    let Some(engines) = lab::start(test).await else { return };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    save([a, a], "shop/compose.yml", SAVING_FILE);
+    run(a, "netdbctl compose place db && docker compose up -d --scale db=2").await;
+    run(a, "docker compose exec db sh -c 'echo 1 >/data/row'").await;
+    let (rows, there, back) = (run(a, ROWS).await, format!("{MOVE} db b"), format!("{MOVE} db a"));
+
+    // The first start fails, and the user starts afresh on the target.
+    b.shell(&failing("*--no-recreate*")).await.unwrap();
+    refused(a, &there, &["such as /dump, in image", "the start on host b failed"]).await;
+    run(b, "docker compose down --volumes").await;
+    refused(a, &there, &["shop_data has been removed from host b", "move db a"]).await;
+    run(a, &back).await;
+    assert_eq!(run(a, ROWS).await, rows);
+
+    // Moving back starts the service, although it has never run on the target.
+    refused(a, &there, &["the start on host b failed"]).await;
+    run(a, &back).await;
+    assert_eq!(run(a, ROWS).await, rows);
+
+    // The source has removed its containers, and the target has a verified copy.
+    b.shell(&failing("create*")).await.unwrap();
+    refused(a, &there, &["To cancel"]).await;
+    b.shell(&failing("none")).await.unwrap();
+    refused(a, &format!("sed -i 's/data:/other:/g' compose.yml; {back}"), &["Undo that edit"])
+        .await;
+    run(a, "sed -i 's/other:/data:/g' compose.yml; docker volume rm shop_data").await;
+    refused(a, &back, &["Host b has a verified copy"]).await;
+    run(a, &there).await;
+    assert_eq!(run(b, ROWS).await, rows);
 }

@@ -138,6 +138,8 @@ impl Service {
 pub(super) struct Port {
     /// Compose writes a string, and its early versions a number.
     published: Value,
+    pub(super) host_ip: String,
+    pub(super) protocol: String,
 }
 
 impl Port {

@@ -11,7 +11,7 @@ pub(super) mod steps;
 mod tests;
 mod transfer;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use netnode_api::{
     client::Client,
@@ -23,13 +23,10 @@ use self::{
     choice::Course,
     report::Summary,
     session::{Session, Side},
-    steps::{Launch, Step},
+    steps::{Audit, Launch, Step},
 };
 use super::{
-    super::{
-        assignment::{check_names, words},
-        sources::Sources,
-    },
+    super::{assignment::words, sources::Sources},
     hosts::Cluster,
     stack::Stack,
     tell,
@@ -46,49 +43,47 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(in crate::commands::compose) async fn run(
     (options, request): (&Compose, &MoveService),
-    (client, mut cluster): (&Client, Cluster),
+    (client, cluster): (&Client, Cluster),
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    let (mut summary, mut awaiting_start) = (Summary::default(), BTreeSet::new());
+    let mut summary = Summary::default();
+    let done = pursue((options, request), (client, cluster), &mut summary, io).await;
+    done.inspect_err(|_| summary.print_remains(io))
+}
+
+async fn pursue(
+    (options, request): (&Compose, &MoveService),
+    (client, mut cluster): (&Client, Cluster),
+    summary: &mut Summary,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     // An earlier move may have to end first.
     for _ in 0..2 {
         let mut stack = Stack::read(&options.files, &Sources::find(&options.files)?)?;
-        check_names(&stack.project, [&request.service])?;
         let networks = client.networks().await?;
         let (wanted, draft) = choice::draft(request, (&stack, &cluster, &networks))?;
         summary.describe(&stack.project.name, &wanted, request);
-        let Some(mut draft) = draft else { return summary.print(options, io) };
-        draft.running.append(&mut awaiting_start);
+        let Some(draft) = draft else { return summary.print(options, io) };
         let mut session = Session::open(draft, (&mut stack, &cluster, client), request, io)?;
         let course = choice::course(&session.record, &session.sides, &wanted.id)?;
-        let is_last = match course {
-            Course::Copy => true,
-            Course::Cancel => session.record.source.id == wanted.id,
-            Course::Finish => session.record.target.id == wanted.id,
-            Course::Wait => false,
-        };
         if options.dry_run && course != Course::Copy {
             return report::print_rehearsal(course, &session.record, options, io);
         }
         let done = match course {
-            Course::Copy => transfer::run(&mut session, (options, request), &mut summary, io),
-            Course::Cancel => cancel(&mut session, &mut summary, io),
-            Course::Finish => finish(&mut session, !is_last, &mut summary, io),
+            Course::Copy => transfer::run(&mut session, (options, request), summary, io),
+            Course::Cancel => cancel(&mut session, summary, io),
+            Course::Finish => resume(&mut session, &wanted.id, summary, io),
             Course::Wait => Ok(()),
         };
-        if let Err(why) = done {
-            summary.print_remains(io);
-            return Err(session.explain(&why));
-        }
+        done.map_err(|why| session.explain(&why))?;
         let record = session.close();
         let is_settled = !options.dry_run && !summary.has_leftover;
         cluster = settle(client, &record, is_settled).await?;
-        if is_last && (course != Course::Cancel || summary.is_cancelled) {
+        if course == Course::Copy || summary.home.as_ref() == Some(&wanted.id) {
             summary.clients =
                 choice::clients(&stack.project, &cluster.projects, &summary.renumbered);
             return summary.print(options, io);
         }
-        awaiting_start = std::mem::take(&mut summary.unstarted);
     }
     Err(Failure::Failed(
         "another move of this service has just begun or ended. Run this command again".into(),
@@ -108,27 +103,91 @@ async fn settle(client: &Client, record: &Move, has_ended: bool) -> Result<Clust
     }
 }
 
-/// Completes a move from the target's `place` on. If the services `move_on`, a failed start doesn't hold them back.
+/// Goes on with a committed move. `wanted` is the ID of the host that the user has named.
+fn resume(
+    session: &mut Session<'_>,
+    wanted: &str,
+    summary: &mut Summary,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
+    let Audit { missing, edited } = session.ask(Side::Target, Step::Audit, io)?;
+    let (record, is_placed) =
+        (session.record.clone(), session.phase(Side::Target) == Some(MovePhase::Placed));
+    let has_original =
+        session.side(Side::Source).unreachable.is_none() && session.phase(Side::Source).is_some();
+    if !missing.is_empty() && has_original && wanted == record.source.id {
+        tell(
+            io,
+            &format!(
+                "warning: the copy is incomplete, so host {} returns to its data from before the move",
+                record.source.name
+            ),
+        );
+        session.unplace(Side::Target, &[], io)?;
+        session.run(Side::Target, Step::Stop, io)?;
+        session.save(Side::Target, Some(MovePhase::Verified), io)?;
+        session.stage = Some(MoveStage::Open);
+        return cancel(session, summary, io);
+    } else if !missing.is_empty() {
+        session.stage = None;
+        let (source, target) = (&record.source.name, &record.target.name);
+        let remedy = if session.phase(Side::Source).is_some() {
+            format!("To return to the data from before the move, run `{}`", record.command(source))
+        } else {
+            format!(
+                "Host {source} has renamed its data with the suffix .moved-{}. Restore the data on {target}",
+                record.id
+            )
+        };
+        return Err(Failure::Failed(format!(
+            "{} has been removed from host {target}. {remedy}",
+            words(&missing)
+        )));
+    }
+    if !is_placed {
+        check_unedited(&edited, &record.target.name)?;
+    }
+    session.run(Side::Target, Step::Carry, io)?;
+    if !is_placed {
+        session.place(Side::Target, &[], io)?;
+        session.save(Side::Target, Some(MovePhase::Placed), io)?;
+    }
+    finish(session, wanted != record.target.id, summary, io)
+}
+
+fn check_unedited(edited: &[String], host: &str) -> Result<(), Failure> {
+    if edited.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::Failed(format!(
+        "the Compose files on host {host} have given {} other mounts since the move began. Undo that edit until the move \
+         has ended",
+        words(edited)
+    )))
+}
+
+/// Starts the services on the target, and then renames the source's data. If the services `move_on`, a failed start
+/// doesn't hold them back.
 fn finish(
     session: &mut Session<'_>,
     moves_on: bool,
     summary: &mut Summary,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    session.stage = Some(MoveStage::Committed);
-    session.run(Side::Target, Step::Carry, io)?;
-    if session.phase(Side::Target) != Some(MovePhase::Placed) {
-        session.place(Side::Target, &[], io)?;
-        session.save(Side::Target, Some(MovePhase::Placed), io)?;
+    match start(session, Side::Target, summary, io)? {
+        Some(why) if !moves_on => {
+            let back = session.record.command(&session.record.source.name);
+            return Err(Failure::Failed(format!(
+                "{why}\nCorrect that, or move the data back with `{back}`."
+            )));
+        }
+        Some(_) => summary.unstarted.clone_from(&session.record.running),
+        None => {}
     }
-    let failure = start(session, Side::Target, summary, io)?;
     summary.add_move(&session.record);
     let source = session.side(Side::Source);
     if let Some(why) = source.unreachable.as_ref().filter(|_| !source.is_lost) {
-        let unfinished = format!("the old data has not been renamed: {why}");
-        return Err(Failure::Failed(
-            Vec::from_iter(failure.into_iter().chain([unfinished])).join("\n"),
-        ));
+        return Err(Failure::Failed(format!("the old data has not been renamed: {why}")));
     }
     if source.unreachable.is_none() && session.phase(Side::Source).is_some() {
         summary.add_remains(
@@ -136,16 +195,6 @@ fn finish(
             session.ask(Side::Source, Step::Retire, io)?,
         );
         session.save(Side::Source, None, io)?;
-    }
-    match failure {
-        Some(why) if !moves_on => {
-            let back = session.record.command(&session.record.source.name);
-            return Err(Failure::Failed(format!(
-                "{why}\nTo move the data back instead, run `{back}`."
-            )));
-        }
-        Some(_) => summary.unstarted.clone_from(&session.record.running),
-        None => {}
     }
     session.save(Side::Target, None, io)
 }
@@ -156,6 +205,30 @@ fn cancel(
     summary: &mut Summary,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
+    let phase =
+        session.phase(Side::Source).filter(|_| session.side(Side::Source).unreachable.is_none());
+    if phase.is_some() && !session.is_placed_on(Side::Source) {
+        let Audit { missing, edited } = session.ask(Side::Source, Step::Audit, io)?;
+        check_unedited(&edited, &session.record.source.name)?;
+        if !missing.is_empty() {
+            session.stage = None;
+            let Move { source, target, .. } = &session.record;
+            let remedy = if session.phase(Side::Target) == Some(MovePhase::Verified) {
+                format!(
+                    "Host {} has a verified copy, so run `{}`",
+                    target.name,
+                    session.record.command(&target.name)
+                )
+            } else {
+                "Restore it there, or create an empty one, and run this command again".into()
+            };
+            return Err(Failure::Failed(format!(
+                "{} has been removed from host {}. {remedy}",
+                words(&missing),
+                source.name
+            )));
+        }
+    }
     let target = session.side(Side::Target);
     if let Some(why) = &target.unreachable {
         summary.has_leftover = !target.is_lost;
@@ -166,9 +239,8 @@ fn cancel(
     } else {
         session.discard(summary, io)?;
     }
-    let Some(phase) =
-        session.phase(Side::Source).filter(|_| session.side(Side::Source).unreachable.is_none())
-    else {
+    let Some(phase) = phase else {
+        tell(io, &format!("{}: removed the rest of a cancelled move", session.record.target.name));
         return Ok(());
     };
     if !session.is_placed_on(Side::Source) {
@@ -185,6 +257,7 @@ fn cancel(
     let failure = start(session, Side::Source, summary, io)?;
     session.save(Side::Source, None, io)?;
     session.stage = None;
+    summary.home = Some(session.record.source.id.clone());
     (summary.is_cancelled, summary.services) = (true, session.record.services.clone());
     failure.map_or(Ok(()), |why| Err(Failure::Failed(format!("the move is cancelled, but {why}"))))
 }

@@ -8,10 +8,11 @@ use std::{
 
 use netnode_api::compose::MountContent;
 use netnode_lifecycle::docker::or_default;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::super::{
     super::docker,
+    digest,
     messages::{Goal, Outcome},
 };
 use crate::failure::Failure;
@@ -78,9 +79,6 @@ pub(super) struct Config {
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
     stop_signal: String,
-    /// The paths at which Docker creates anonymous volumes.
-    #[serde(deserialize_with = "or_default")]
-    pub(super) volumes: serde_json::Map<String, serde_json::Value>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -123,16 +121,39 @@ pub(super) struct Image {
     id: String,
     pub(super) size: u64,
     #[serde(rename = "RootFS")]
-    pub(super) files: RootFs,
+    files: RootFs,
     #[serde(deserialize_with = "or_default")]
-    pub(super) config: Config,
+    pub(super) config: ImageConfig,
+}
+
+/// The settings of an image that decide where and as which user a program keeps its data.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ImageConfig {
+    #[serde(deserialize_with = "or_default")]
+    env: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    entrypoint: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    cmd: Vec<String>,
+    user: String,
+    working_dir: String,
+    /// The paths at which Docker creates anonymous volumes.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) volumes: serde_json::Map<String, serde_json::Value>,
+}
+
+impl Image {
+    pub(super) fn digest(&self) -> String {
+        digest(serde_json::json!([self.files.layers, self.config]).to_string())
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct RootFs {
+struct RootFs {
     #[serde(deserialize_with = "or_default")]
-    pub(super) layers: Vec<String>,
+    layers: Vec<String>,
 }
 
 impl Container {

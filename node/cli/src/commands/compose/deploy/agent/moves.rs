@@ -75,6 +75,7 @@ impl Mover {
             }
             Step::Examine(survey) => to_value(examine::run(&site, &survey, placement.is_some())?),
             Step::Layout(services) => to_value(layout::read(&site, &services)?),
+            Step::Audit => to_value(layout::audit(&site, record()?, &stores()?)?),
             Step::Record(record) => to_value(site.record(record.map(|it| *it)).await?),
             Step::Run(words) => {
                 to_value(copy.netdbctl(&words, Some(MOVE_STEP_VARIABLE), &mut drop)?)
@@ -98,7 +99,7 @@ impl Mover {
             Step::Receive(Cargo::Data(data)) => to_value(stores()?.receive(&data, input)?),
             Step::Digest => to_value(stores()?.digests(record()?.target.id == host_id)?),
             Step::Seal => {
-                to_value(site.seal(record()?, &self.seen.take().unwrap_or_default()).await?)
+                to_value(site.seal(record()?, &self.seen.take().unwrap_or_default(), lines).await?)
             }
             Step::Install => to_value(stores()?.install()?),
             Step::Carry => to_value(lifecycle::carry(&site, record()?, &stores()?)?),
@@ -167,8 +168,8 @@ impl Site<'_> {
         ))
     }
 
-    async fn seal(&self, record: &Move, stopped: &Starts) -> Result<(), Failure> {
-        lifecycle::remove(self, record, stopped)?;
+    async fn seal(&self, record: &Move, stopped: &Starts, lines: Lines<'_>) -> Result<(), Failure> {
+        lifecycle::remove(self, record, stopped, lines)?;
         self.record(Some(Move { phase: MovePhase::Verified, ..record.clone() })).await?;
         let projects = self.client.projects().await?;
         let own = projects.own_pins().filter(|it| it.project == self.project);

@@ -19,7 +19,11 @@ use super::{
 };
 use crate::{
     args::compose::MoveService,
-    commands::compose::{assignment::words, model::Project, placement::Placement},
+    commands::compose::{
+        assignment::{check_names, words},
+        model::Project,
+        placement::Placement,
+    },
     failure::Failure,
 };
 
@@ -51,10 +55,19 @@ pub(super) fn draft(
     });
     if let Some(earlier) = all.max_by_key(|it| it.stage != MoveStage::Cancelled).map(|it| it.record)
     {
+        if let Some(name) =
+            earlier.services.iter().find(|it| !stack.project.services.contains_key(*it))
+        {
+            return Err(Failure::Failed(format!(
+                "the Compose files no longer have service {name}, whose move is unfinished. Undo that edit until the move \
+                 has ended"
+            )));
+        }
         // The source may have been removed.
         let source = (earlier.source.name == request.host).then(|| earlier.source.clone());
         return Ok((wanted.or_else(|why| source.ok_or(why))?, Some(earlier.clone())));
     }
+    check_names(&stack.project, [service])?;
     let (wanted, hosts) = (wanted?, cluster.running(project, std::slice::from_ref(service))?);
     let [source] = hosts.as_slice() else {
         return Err(Failure::Failed(format!(
@@ -182,11 +195,15 @@ pub(super) fn course(
     }
 }
 
+pub(super) fn on_host(host: &str, obstacles: &[String]) -> Vec<String> {
+    obstacles.iter().map(|it| format!("host {host}: {it}")).collect()
+}
+
 /// The reasons why the data can't be copied, or why the target couldn't use it.
 pub(super) fn obstacles(survey: &Survey, target: &Readiness, stack: &Stack) -> Vec<String> {
     let (from, to) = (&survey.record.source.name, &survey.record.target.name);
-    let mut all: Vec<_> = survey.obstacles.iter().map(|it| format!("host {from}: {it}")).collect();
-    all.extend(target.obstacles.iter().map(|it| format!("host {to}: {it}")));
+    let mut all: Vec<_> =
+        [on_host(from, &survey.obstacles), on_host(to, &target.obstacles)].concat();
     let read = stack.definition.items.iter().filter(|it| it.1.is_read_by_compose).map(|it| it.0);
     let is_copied =
         |it: &std::path::Path| survey.record.stores.contains(&DataStore::Path(it.into()));
@@ -196,32 +213,29 @@ pub(super) fn obstacles(survey: &Survey, target: &Readiness, stack: &Stack) -> V
             it.display()
         )
     }));
-    if survey.data.is_empty() {
-        return all;
-    }
-    let (old, new) = (&survey.engine, &target.engine);
-    if old.architecture != new.architecture {
+    let (old, new, has_data) = (&survey.engine, &target.engine, !survey.data.is_empty());
+    if has_data && old.architecture != new.architecture {
         all.push(format!(
             "host {from} has the architecture {}, and host {to} has {}, so the files may be unreadable there. Use the \
              application's own dump and restore",
             old.architecture, new.architecture
         ));
     }
-    if old.root != new.root {
+    if has_data && old.root != new.root {
         all.push(format!(
             "root in a container is user {} on host {from}, but {} on host {to}. Give both the same `userns-remap`",
             old.root, new.root
         ));
     }
-    for (name, image) in &survey.images {
+    for (name, image) in survey.images.iter().filter(|_| old.architecture == new.architecture) {
         match target.images.get(name) {
-            Some(found) if found.layers == image.layers => {}
+            Some(found) if found.digest == image.digest => {}
             _ if !image.has_name => all.push(format!(
                 "the data was written with another image than {name} is now on host {from}. First update the service \
                  there with `netdbctl compose up`"
             )),
             Some(_) => all.push(format!(
-                "image {name} differs between host {from} and host {to}, and another version may damage the data. \
+                "image {name} differs between host {from} and host {to}, so the service would run another version. \
                  Remove it on {to} with `docker image rm {}`, so that it is copied, or update both hosts first",
                 shell_word(name)
             )),
@@ -248,7 +262,7 @@ pub(super) fn missing_images(survey: &Survey, target: &Readiness) -> BTreeMap<St
 pub(super) fn differences(survey: &Survey, target: &Layout) -> Vec<String> {
     let (source, from, to) =
         (&survey.layout, &survey.record.source.name, &survey.record.target.name);
-    let mut all: Vec<_> = target.obstacles.iter().map(|it| format!("host {to}: {it}")).collect();
+    let mut all = on_host(to, &target.obstacles);
     let differs = |name: &&String| {
         (source.copied.get(*name), source.images.get(*name))
             != (target.copied.get(*name), target.images.get(*name))

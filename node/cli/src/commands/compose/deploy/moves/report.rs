@@ -45,6 +45,9 @@ pub(super) struct Summary {
     /// The commands that remove old data, by host.
     removals: BTreeMap<String, Vec<String>>,
     pub(super) clients: Vec<String>,
+    /// The ID of the host on which this command has left the services.
+    #[serde(skip)]
+    pub(super) home: Option<String>,
     /// The services that have new addresses.
     #[serde(skip)]
     pub(super) renumbered: BTreeSet<String>,
@@ -83,7 +86,7 @@ impl Summary {
 
     pub(super) fn add_move(&mut self, record: &Move) {
         (self.services, self.source) = (record.services.clone(), Some(record.source.name.clone()));
-        self.renumbered.clone_from(&record.running);
+        (self.home, self.renumbered) = (Some(record.target.id.clone()), record.running.clone());
     }
 
     pub(super) fn add_remains(&mut self, host: &str, Remains { volumes, paths, images }: Remains) {

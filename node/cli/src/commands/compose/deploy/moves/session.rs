@@ -256,11 +256,16 @@ impl<'a> Session<'a> {
         self.run(side, Step::Run(words.map(|it| (*it).to_owned()).chain(services).collect()), io)
     }
 
-    /// Takes the services out of the source's placement.
-    pub(super) fn unplace(&mut self, options: &[&str], io: &mut Io<'_>) -> Result<(), Failure> {
+    /// Takes the services out of a host's placement.
+    pub(super) fn unplace(
+        &mut self,
+        side: Side,
+        options: &[&str],
+        io: &mut Io<'_>,
+    ) -> Result<(), Failure> {
         let words = ["place"].iter().chain(options).map(|it| (*it).to_owned());
         let dropped = self.record.services.iter().map(|it| format!("--drop={it}"));
-        self.run(Side::Source, Step::Run(words.chain(dropped).collect()), io)
+        self.run(side, Step::Run(words.chain(dropped).collect()), io)
     }
 
     pub(super) fn promote(&mut self, side: Side, io: &mut Io<'_>) -> Result<(), Failure> {
@@ -317,9 +322,7 @@ impl<'a> Session<'a> {
             (self.record.command(&target.name), self.record.command(&source.name));
         let advice = match self.stage {
             Some(MoveStage::Open) => format!(
-                "The move is unfinished, and host {} still has all data. To resume, run `{resume}`. To cancel, run \
-                 `{cancel}`.",
-                source.name
+                "The move is unfinished. To resume it, run `{resume}`. To cancel it, run `{cancel}`."
             ),
             Some(MoveStage::Committed | MoveStage::Cleanup) => {
                 format!(

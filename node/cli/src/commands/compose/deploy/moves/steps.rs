@@ -1,6 +1,9 @@
 //! The steps that an agent runs for a move, and their results.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use netnode_api::compose::{DataStore, Move};
 use serde::{Deserialize, Serialize};
@@ -21,6 +24,8 @@ pub(crate) enum Step {
     Examine(Box<Survey>),
     /// Returns the [`Layout`] of these services.
     Layout(BTreeSet<String>),
+    /// Returns an [`Audit`].
+    Audit,
     /// Saves or removes the host's record.
     Record(Option<Box<Move>>),
     /// Runs `netdbctl compose` with these words.
@@ -97,6 +102,8 @@ pub(crate) struct Layout {
     pub(crate) provided: Mounts<String>,
     /// The paths in the containers of all other mounts.
     pub(crate) uncopied: BTreeSet<String>,
+    /// The addresses on the host at which each service publishes a port, each with whether it is for UDP.
+    pub(crate) ports: BTreeMap<String, Vec<(SocketAddr, bool)>>,
     pub(crate) obstacles: Vec<String>,
 }
 
@@ -112,8 +119,8 @@ pub(crate) struct Engine {
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Image {
-    /// The digests of its files. Unlike its ID, they are the same in each of Docker's image stores.
-    pub(crate) layers: Vec<String>,
+    /// A digest of its files and settings. Unlike its ID, it is the same in each of Docker's image stores.
+    pub(crate) digest: String,
     pub(crate) bytes: u64,
     /// Whether its name still means this image on the source.
     pub(crate) has_name: bool,
@@ -125,6 +132,14 @@ pub(crate) struct Readiness {
     /// The images of the source's layout that the target has, by name.
     pub(crate) images: BTreeMap<String, Image>,
     pub(crate) obstacles: Vec<String>,
+}
+
+/// The changes on a host that would make the services start on other data than the record's.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Audit {
+    pub(crate) missing: Vec<String>,
+    /// The services whose mounts have been changed in the Compose files.
+    pub(crate) edited: Vec<String>,
 }
 
 /// For each of the record's stores in order, the digest of each aspect of its files.

@@ -137,7 +137,7 @@ fn data_needs_the_same_architecture_user_mapping_and_image() {
         root: root.into(),
     };
     let image = |layer: &str| {
-        [("pg".to_owned(), Image { layers: vec![layer.into()], bytes: 9, has_name: true })].into()
+        [("pg".to_owned(), Image { digest: layer.into(), bytes: 9, has_name: true })].into()
     };
     let data = serde_json::json!([{ "store": { "volume": "data" }, "bytes": 1, "entries": 1, "labels": {}, "is_sheltered": false }]);
     let mut survey = Survey {
@@ -159,12 +159,14 @@ fn data_needs_the_same_architecture_user_mapping_and_image() {
         obstacles: Vec::new(),
     };
     let found = choice::obstacles(&survey, &other, &stack);
-    let reasons = ["architecture", "userns-remap", "docker image rm pg"];
+    let reasons = ["architecture", "userns-remap"];
     assert!(
-        found.len() == 3 && found.iter().zip(reasons).all(|(it, why)| it.contains(why)),
+        found.len() == 2 && found.iter().zip(reasons).all(|(it, why)| it.contains(why)),
         "{found:?}"
     );
     survey.data.clear();
+    let updated = Readiness { images: image("2"), ..same };
+    assert!(choice::obstacles(&survey, &updated, &stack)[0].contains("docker image rm pg"));
     assert_eq!(choice::obstacles(&survey, &other, &stack), [""; 0]);
     assert_eq!(
         choice::missing_images(&survey, &Readiness { images: [].into(), ..other }),

@@ -13,7 +13,7 @@ use super::{
     choice,
     report::Summary,
     session::{Session, Side},
-    steps::{Cargo, Digests, Layout, Readiness, Step, Survey},
+    steps::{Audit, Cargo, Digests, Layout, Readiness, Step, Survey},
 };
 use crate::{
     Io,
@@ -33,11 +33,27 @@ pub(super) fn run(
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let is_resumed = session.stage.is_some();
-    if !options.dry_run {
-        session.discard(summary, io)?;
+    if session.phase(Side::Target) == Some(MovePhase::Verified) && !options.dry_run {
+        let Audit { missing, .. } = session.ask(Side::Source, Step::Audit, io)?;
+        if !missing.is_empty() {
+            tell(
+                io,
+                &format!(
+                    "warning: the source has lost {}, so the verified copy is used",
+                    words(&missing)
+                ),
+            );
+            return commit(session, summary, io);
+        }
     }
     let mut survey: Survey =
         session.ask(Side::Source, Step::Survey(session.record.clone().into()), io)?;
+    if is_resumed && !options.dry_run {
+        // The earlier copy stays unless the source can be copied again.
+        stop_at(&choice::on_host(&survey.record.source.name, &survey.obstacles))?;
+        session.discard(summary, io)?;
+    }
+    survey.record.running.append(&mut summary.unstarted);
     let time = text::timestamp(now_us().unsigned_abs());
     survey.record.id =
         time.chars().take_while(|it| *it != '.').filter(char::is_ascii_digit).collect();
@@ -57,7 +73,7 @@ pub(super) fn run(
     // The source's files stay as they were surveyed.
     updates
         .retain(|id, _| *id != session.record.source.id || session.side(Side::Source).host.is_self);
-    session.unplace(&["--dry-run"], io)?;
+    session.unplace(Side::Source, &["--dry-run"], io)?;
     summary.plan(&survey, &readiness);
     if !options.json {
         summary.print_plan(&survey, io)?;
@@ -71,6 +87,15 @@ pub(super) fn run(
     prepare_target(session, (&survey, &readiness), updates.into_iter().collect(), io)?;
     copy(session, &survey, summary, io)?;
     session.save(Side::Target, Some(MovePhase::Verified), io)?;
+    commit(session, summary, io)
+}
+
+/// Hands the services over to the target, which has a verified copy.
+fn commit(
+    session: &mut Session<'_>,
+    summary: &mut Summary,
+    io: &mut Io<'_>,
+) -> Result<(), Failure> {
     session.run(Side::Source, Step::Seal, io)?;
     session.run(Side::Target, Step::Install, io)?;
     session.run(Side::Target, Step::Carry, io)?;
@@ -139,7 +164,7 @@ fn copy(
     session.save(Side::Target, Some(MovePhase::Copying), io)?;
     session.stage = Some(MoveStage::Open);
     session.save(Side::Source, Some(MovePhase::Copying), io)?;
-    session.unplace(&[], io)?;
+    session.unplace(Side::Source, &[], io)?;
     tell(io, &format!("{source}: stopping {}", words(&session.record.services)));
     session.stopped = Some(Instant::now());
     summary.killed = session.ask(Side::Source, Step::Stop, io)?;

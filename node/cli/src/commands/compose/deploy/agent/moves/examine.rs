@@ -1,6 +1,12 @@
 //! Checks that the target has room for the data, and nothing in its place. This module changes nothing.
 
-use std::{collections::BTreeMap, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
+    os::unix::fs::MetadataExt,
+    path::PathBuf,
+};
 
 use netnode_api::compose::{DataStore, Move, shell_word};
 use nix::sys::statvfs::statvfs;
@@ -54,6 +60,7 @@ pub(super) fn run(site: &Site<'_>, survey: &Survey, is_placed: bool) -> Result<R
         };
         format!("{store} is not empty there. If you don't need that data, {remedy}")
     }));
+    obstacles.extend(taken_ports(survey));
     let (engine, volumes) = information()?;
     let mut needs = BTreeMap::<_, (PathBuf, u64)>::new();
     for data in &survey.data {
@@ -86,13 +93,25 @@ pub(super) fn run(site: &Site<'_>, survey: &Survey, is_placed: bool) -> Result<R
     Ok(Readiness { engine, images: images(survey.layout.images.values())?, obstacles })
 }
 
+/// The published ports with which a service couldn't start here. Docker keeps a socket on each port that it publishes.
+fn taken_ports(survey: &Survey) -> impl Iterator<Item = String> {
+    let running = survey.layout.ports.iter().filter(|it| survey.record.running.contains(it.0));
+    running.flat_map(|(name, ports)| {
+        ports.iter().filter_map(move |(address, is_udp)| {
+            let error = if *is_udp { UdpSocket::bind(address).err() } else { TcpListener::bind(address).err() };
+            let error = error.filter(|it| matches!(it.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable))?;
+            Some(format!("service {name} couldn't publish {address} there: {error}. Free that port, or change `ports:`"))
+        })
+    })
+}
+
 /// The images with these names, as far as they exist.
 pub(super) fn images<'a>(
     names: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, Image>, Failure> {
     let found = containers::inspect_images(&names.collect())?.into_iter();
     let image =
-        |it: containers::Image| Image { layers: it.files.layers, bytes: it.size, has_name: true };
+        |it: containers::Image| Image { digest: it.digest(), bytes: it.size, has_name: true };
     Ok(found.map(|(name, it)| (name, image(it))).collect())
 }
 

@@ -2,15 +2,19 @@
 
 use std::{
     collections::BTreeSet,
+    net::IpAddr,
     path::{Path, PathBuf},
 };
 
-use netnode_api::compose::{DataStore, MountContent, VOLUMES_LABEL, has_shared_storage};
+use netnode_api::compose::{DataStore, MountContent, Move, VOLUMES_LABEL, has_shared_storage};
 
-use super::{Site, vacancy::is_vacant};
+use super::{Site, stores::Stores, vacancy::is_vacant};
 use crate::{
     commands::compose::{
-        deploy::{STATE_DIRECTORY, moves::steps::Layout},
+        deploy::{
+            STATE_DIRECTORY,
+            moves::steps::{Audit, Layout},
+        },
         docker::{self, resolve},
         model::{Mount, Project, Service, unescape},
         sources,
@@ -20,7 +24,7 @@ use crate::{
 
 /// The treatment of one mount.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Treatment {
+enum Treatment {
     Copy(DataStore),
     /// The target must have its own content at this path.
     Provide(PathBuf),
@@ -54,6 +58,11 @@ pub(super) fn read(site: &Site<'_>, services: &BTreeSet<String>) -> Result<Layou
         let built = || format!("{}-{name}", project.name);
         let image = if service.image.is_empty() { built() } else { service.image.clone() };
         layout.images.insert(name.clone(), image);
+        let ports = service.ports.iter().filter(|it| it.protocol != "sctp").filter_map(|it| {
+            let address = it.host_ip.parse().unwrap_or(IpAddr::from([0; 4]));
+            Some(((address, it.number()?).into(), it.protocol == "udp"))
+        });
+        layout.ports.insert(name.clone(), ports.collect());
         for mount in &service.volumes {
             let target = unescape(mount.target.trim_end_matches('/'));
             let treatment = treat(&project, (service, mount), site.copy.directory());
@@ -85,11 +94,21 @@ pub(super) fn read(site: &Site<'_>, services: &BTreeSet<String>) -> Result<Layou
     Ok(layout)
 }
 
-pub(super) fn treat(
-    project: &Project,
-    (service, mount): (&Service, &Mount),
-    directory: &Path,
-) -> Treatment {
+/// See [`Audit`].
+pub(super) fn audit(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<Audit, Failure> {
+    let layout = read(site, &record.services)?;
+    let edited = record.mounts.iter().filter(|(name, mounts)| {
+        mounts.iter().any(|(path, store)| {
+            layout.copied.get(*name).and_then(|it| it.get(path)) != Some(store)
+        })
+    });
+    Ok(Audit {
+        missing: stores.missing().map(ToString::to_string).collect(),
+        edited: edited.map(|it| it.0.clone()).collect(),
+    })
+}
+
+fn treat(project: &Project, (service, mount): (&Service, &Mount), directory: &Path) -> Treatment {
     let is_left = mount.read_only || has_shared_storage(&service.labels);
     let path = project.host_path(mount).map(|it| PathBuf::from(unescape(&it.to_string_lossy())));
     let refuse = |what: String, change: &str| {

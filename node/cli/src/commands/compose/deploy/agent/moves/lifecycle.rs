@@ -23,11 +23,10 @@ use super::{
     },
     Site,
     stores::Stores,
-    survey::anonymous_volumes,
+    survey::{anonymous_volumes, own_files},
 };
 use crate::{
     commands::compose::{
-        assignment::words,
         deploy::{
             messages::{Goal, Outcome},
             moves::steps::{Launch, Remains},
@@ -67,20 +66,33 @@ fn on_all<'a>(words: &[&str], all: impl IntoIterator<Item = &'a Container>) -> R
     if ids.is_empty() { Ok(()) } else { docker::run(&[words, &ids].concat()).map(drop) }
 }
 
-/// Names a container that lacks one of the record's anonymous volumes.
-fn with_other_volumes<'a>(record: &Move, found: &'a [Container]) -> Option<&'a str> {
-    let differs = |container: &&Container| {
-        let number = container.config.labels.get(NUMBER_LABEL);
-        let mut all = record.containers.iter();
-        let recorded =
-            all.find(|it| (Some(&it.service), Some(&it.number)) == (service_of(container), number));
-        let volumes = anonymous_volumes(container);
-        recorded
-            .iter()
-            .flat_map(|it| &it.anonymous_volumes)
-            .any(|(path, name)| volumes.get(path) != Some(name))
+/// The container that has the service and the number of a recorded container.
+fn successor<'a>(recorded: &MovedContainer, found: &'a [Container]) -> Option<&'a Container> {
+    let is_same = |it: &&Container| {
+        (service_of(it), it.config.labels.get(NUMBER_LABEL))
+            == (Some(&recorded.service), Some(&recorded.number))
     };
-    found.iter().find(differs).map(Container::name)
+    found.iter().find(is_same)
+}
+
+/// Fails if an anonymous volume of these services has no container that mounts it.
+fn check_volumes(
+    record: &Move,
+    services: &BTreeSet<&String>,
+    found: &[Container],
+) -> Result<(), String> {
+    for recorded in record.containers.iter().filter(|it| services.contains(&it.service)) {
+        let mounted = successor(recorded, found).map_or_default(anonymous_volumes);
+        if let Some((path, name)) =
+            recorded.anonymous_volumes.iter().find(|it| mounted.get(it.0) != Some(it.1))
+        {
+            return Err(format!(
+                "container {0} lacks its data, the volume {name} at {path}. Remove the container with `docker rm -f {0}`",
+                recorded.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// See [`Step::Stop`](super::Step::Stop). `stopped` has the surveyed containers, and gets their last starts.
@@ -116,7 +128,12 @@ pub(super) fn stop(
 }
 
 /// Removes the stopped containers. An image keeps the files that a container has outside its mounts.
-pub(super) fn remove(site: &Site<'_>, record: &Move, stopped: &Starts) -> Result<(), Failure> {
+pub(super) fn remove(
+    site: &Site<'_>,
+    record: &Move,
+    stopped: &Starts,
+    lines: Lines<'_>,
+) -> Result<(), Failure> {
     let found = site.containers(record)?;
     let has_run =
         |it: &&Container| it.is_active() || stopped.get(&it.id) != Some(&it.state.started_at);
@@ -126,39 +143,38 @@ pub(super) fn remove(site: &Site<'_>, record: &Move, stopped: &Starts) -> Result
     if let Some(why) = Stores::find(site.copy.directory(), record)?.other_users(&found)?.pop() {
         return Err(Failure::Failed(why));
     }
-    let is_present = |it: &&MovedContainer| found.iter().any(|found| found.name() == it.name);
-    for container in record.containers.iter().filter(|it| it.has_own_files).filter(is_present) {
-        docker::run(&["commit", &container.name, &image_of(container, record)]).map_err(|why| {
+    for container in &found {
+        // A server may have saved its state while it was stopping.
+        let (name, files) = (container.name(), own_files(container)?);
+        let Some(first) = files.first() else { continue };
+        let image = image_of(name, record);
+        docker::run(&["commit", name, &image]).map_err(|why| {
             Failure::Failed(format!(
-                "{why}. If you don't need the container's files outside its mounts, run `docker rm {}` there",
-                container.name
+                "{why}. If you don't need the container's files outside its mounts, run `docker rm {name}` there"
             ))
         })?;
+        lines(format!(
+            "kept the files outside the mounts of {name}, such as {first}, in image {image}"
+        ));
     }
     // Docker refuses to remove a container that has just been started.
     on_all(&["rm"], &found)
 }
 
-fn image_of(container: &MovedContainer, record: &Move) -> String {
-    format!("netnode-moved:{:.100}-{}", container.name, record.id)
+fn image_of(container: &str, record: &Move) -> String {
+    format!("netnode-moved:{container:.100}-{}", record.id)
 }
 
 /// Creates a carrier for each missing container with anonymous volumes.
 pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(), Failure> {
     // Docker would replace a missing volume or path with an empty one.
-    if record.target.id == site.host_id {
-        stores.require_all()?;
-    } else {
-        stores.volumes.leave_shelters()?;
+    if let Some(store) = stores.missing().next().filter(|_| record.target.id == site.host_id) {
+        return Err(Failure::Failed(format!("{store} has just been removed")));
     }
+    stores.volumes.leave_shelters()?;
     let found = site.containers(record)?;
-    let is_missing = |it: &&MovedContainer| {
-        !it.anonymous_volumes.is_empty()
-            && !found.iter().any(|found| {
-                (service_of(found), found.config.labels.get(NUMBER_LABEL))
-                    == (Some(&it.service), Some(&it.number))
-            })
-    };
+    let is_missing =
+        |it: &&MovedContainer| !it.anonymous_volumes.is_empty() && successor(it, &found).is_none();
     let missing: Vec<_> = record.containers.iter().filter(is_missing).collect();
     let images = containers::inspect_images(&missing.iter().map(|it| &it.image).collect())?;
     for container in missing {
@@ -218,7 +234,13 @@ pub(super) async fn start(
         existed.iter().copied().filter(|it| record.running.contains(*it)).collect();
     let mut up = |option: &str, names: Vec<&String>| {
         let mut command = site.copy.compose();
-        command.args(["up", "--detach", "--no-deps", "--no-build", "--pull=never", option, "--"]);
+        command.args(["up", "--detach", "--no-deps", "--no-build", "--pull=never", option]);
+        // The user may have passed `--scale`.
+        for name in &names {
+            let count = record.containers.iter().filter(|it| it.service == **name).count();
+            command.args((count > 1).then(|| format!("--scale={name}={count}")));
+        }
+        command.arg("--");
         if names.is_empty() { Ok(()) } else { output::step(command.args(names), lines) }
     };
     // Only a carrier is replaced, because any other container has its own files. A job needs no idle container.
@@ -228,14 +250,8 @@ pub(super) async fn start(
             && found.iter().all(|it| service_of(it) != Some(*name))
     };
     let created = existed.iter().copied().filter(|it| carried.contains(it) || stays_stopped(it));
-    let mut done = up("--no-start", created.collect());
-    if let Some(name) = with_other_volumes(record, &site.containers(record)?) {
-        let volumes = record.containers.iter().flat_map(|it| it.anonymous_volumes.values());
-        done = done.and(Err(format!(
-            "container {name} lacks its anonymous volumes ({}). Remove that container",
-            words(volumes)
-        )));
-    }
+    let done = up("--no-start", created.collect());
+    let done = done.and(check_volumes(record, &existed, &site.containers(record)?));
     if let Err(why) = done.and_then(|()| up("--no-recreate", started.clone())) {
         return Ok(Launch { failure: Some(why), ..Launch::default() });
     }
@@ -319,12 +335,7 @@ pub(super) fn retire(record: &Move, stores: &Stores, lines: Lines<'_>) -> Result
     if let Some(why) = stores.other_users(&[])?.pop() {
         return Err(Failure::Failed(why));
     }
-    let images: Vec<_> = record
-        .containers
-        .iter()
-        .filter(|it| it.has_own_files)
-        .map(|it| image_of(it, record))
-        .collect();
+    let images: Vec<_> = record.containers.iter().map(|it| image_of(&it.name, record)).collect();
     let images = containers::images(&images.iter().collect())?.into_keys().collect();
     Ok(Remains { images, ..stores.set_aside(&format!("moved-{}", record.id), lines)? })
 }

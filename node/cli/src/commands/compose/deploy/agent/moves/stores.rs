@@ -81,15 +81,13 @@ impl Stores {
     /// The place of a store that must exist.
     fn required(&self, store: &DataStore) -> Result<&PathBuf, Failure> {
         let path = self.path(store).filter(|it| it.exists());
-        path.ok_or_else(|| {
-            Failure::Failed(format!(
-                "{store} has been removed. Restore it, from the other host or a backup"
-            ))
-        })
+        path.ok_or_else(|| Failure::Failed(format!("{store} has been removed")))
     }
 
-    pub(super) fn require_all(&self) -> Result<(), Failure> {
-        self.paths.keys().try_for_each(|it| self.required(it).map(drop))
+    /// The stores that exist neither in their places nor beside them.
+    pub(super) fn missing(&self) -> impl Iterator<Item = &DataStore> {
+        let exists = |path: &PathBuf| path.exists() || staged(path).exists();
+        self.paths.iter().filter(move |it| !it.1.as_ref().is_some_and(exists)).map(|it| it.0)
     }
 
     /// The reasons why the stores can't be copied and renamed. Only the containers `own` may use them.

@@ -45,7 +45,7 @@ pub(super) async fn run(
     let earlier = std::mem::take(&mut record.containers);
     for container in found {
         let own_files = own_files(container)?;
-        let mut described = describe(container, !own_files.is_empty());
+        let mut described = describe(container);
         if let Some(before) = earlier.iter().find(|it| it.name == described.name)
             && described.restart == "no"
         {
@@ -53,7 +53,7 @@ pub(super) async fn run(
         }
         survey
             .own_files
-            .extend(described.has_own_files.then(|| (described.name.clone(), own_files)));
+            .extend((!own_files.is_empty()).then(|| (described.name.clone(), own_files)));
         record.running.extend(container.is_active().then(|| described.service.clone()));
         record.containers.push(described);
     }
@@ -80,6 +80,7 @@ pub(super) async fn run(
     }));
     survey.obstacles.extend(found.iter().filter_map(|it| check_current(it, &layout, site)));
     let known = std::mem::take(&mut record.stores);
+    record.mounts.clone_from(&layout.copied);
     record.stores = outermost(&layout, &record);
     let is_resumed = record.services.is_disjoint(&placed);
     measure(site, &record, is_resumed.then_some(&known), &mut survey)?;
@@ -90,7 +91,7 @@ pub(super) async fn run(
     Ok(Survey { record, layout, engine: examine::engine()?, ..survey })
 }
 
-fn describe(container: &Container, has_own_files: bool) -> MovedContainer {
+fn describe(container: &Container) -> MovedContainer {
     let label = |name| container.config.labels.get(name).cloned().unwrap_or_default();
     MovedContainer {
         name: container.name().to_owned(),
@@ -99,7 +100,6 @@ fn describe(container: &Container, has_own_files: bool) -> MovedContainer {
         image: container.config.image.clone(),
         restart: container.restart_policy(),
         anonymous_volumes: anonymous_volumes(container),
-        has_own_files,
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn anonymous_volumes(container: &Container) -> BTreeMap<String, Strin
 }
 
 /// The files that a container has created or changed outside its mounts.
-fn own_files(container: &Container) -> Result<Vec<String>, Failure> {
+pub(super) fn own_files(container: &Container) -> Result<Vec<String>, Failure> {
     let listed = docker::run(&["container", "diff", &container.id])?;
     let changed = listed.lines().filter_map(|it| it.split_once(' '));
     let changed: BTreeMap<_, _> = changed.map(|(kind, path)| (Path::new(path), kind)).collect();
@@ -205,7 +205,7 @@ fn add_used_images(
         let service = container.config.labels.get(SERVICE_LABEL);
         let name = service.and_then(|it| layout.images.get(it));
         let Some((name, image)) = name.zip(used.get(&container.image)) else { continue };
-        if survey.images.get(name).is_none_or(|it| it.layers != image.layers) {
+        if survey.images.get(name).is_none_or(|it| it.digest != image.digest) {
             let image = Image { has_name: false, ..image.clone() };
             survey.images.insert(name.clone(), image);
         }
