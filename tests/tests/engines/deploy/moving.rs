@@ -21,6 +21,7 @@ services:
   outside: { <<: *base, volumes: ["../outside:/data"] }
   options: { <<: *base, volumes: ["bound:/data"] }
   linked: { <<: *base, volumes: ["./link:/data"] }
+  shared: { <<: *base, labels: { netnode.volumes: shared }, volumes: ["../nas:/nas", "./local:/local"] }
   mounted: { <<: *base, volumes: ["./disk:/data"] }
   db: { image: own, stop_grace_period: 0s, restart: "on-failure:3", volumes: ["data:/data", /anonymous, "./$$a b:/file"], ports: ["8099:80"] }
   backup: { <<: *base, volumes: ["data:/data:ro"] }
@@ -53,21 +54,6 @@ async fn the_guide_moves_a_database_with_the_command_and_by_hand() {
     let (project, read) =
         (format!("{HOME}/shop"), "docker compose exec app timeout 4 wget -qO- db/row");
 
-    let mut lines = command.lines().skip(1);
-    let command = lines.next().unwrap().strip_prefix("a# ").unwrap();
-    refused(a, &format!("echo n | script -qec '{command}' /dev/null"), &["no changes were made"])
-        .await;
-    let output = run(a, &format!("echo y | script -qec '{command}' /dev/null")).await;
-    for line in lines.filter(|it| *it != "…") {
-        let start = line.split(|it: char| it.is_ascii_digit() || it == '[').next().unwrap();
-        assert!(output.contains(start), "{start}");
-    }
-    assert_eq!(run(b, read).await, "42");
-    assert!(!run(b, "netdbctl doctor").await.contains("note"));
-    run(b, &format!("{MOVE} db a")).await;
-    assert_eq!(run(b, read).await, "42");
-    assert_eq!(run(b, &format!("{MOVE} db a")).await, "Service db is already on host a.");
-
     follow_in([a, b], &project, pack).await;
     let (archive, unpack) = (
         std::fs::read(a.folder().join("shop/db.tgz")).unwrap(),
@@ -83,6 +69,23 @@ async fn the_guide_moves_a_database_with_the_command_and_by_hand() {
     follow_in([a, b], &project, start_new).await;
     wait_output(b, &project, read, "42").await;
     wait_rows(&engines.cluster.nodes[1], &["db"]).await;
+
+    // The volume that was copied by hand is in the way.
+    run(a, "docker volume rm shop_data").await;
+    run(b, &format!("{MOVE} db a")).await;
+    assert_eq!(run(b, read).await, "42");
+    assert_eq!(run(b, &format!("{MOVE} db a")).await, "Service db is already on host a.");
+    let mut lines = command.lines().skip(1);
+    let command = lines.next().unwrap().strip_prefix("a# ").unwrap();
+    refused(a, &format!("echo n | script -qec '{command}' /dev/null"), &["no changes were made"])
+        .await;
+    let output = run(a, &format!("echo y | script -qec '{command}' /dev/null")).await;
+    for line in lines.filter(|it| *it != "…") {
+        let start = line.split(|it: char| it.is_ascii_digit() || it == '[').next().unwrap();
+        assert!(output.contains(start), "{start}");
+    }
+    assert_eq!(run(b, read).await, "42");
+    assert!(!run(b, "netdbctl doctor").await.contains("note"));
 }
 
 #[tokio::test]
@@ -91,11 +94,20 @@ async fn an_unsafe_move_is_refused_and_a_cut_copy_is_never_committed() {
     let Some(engines) = lab::start(test).await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
     save([a, a], "shop/compose.yml", FILE);
-    run(a, &format!("{FILES}\nnetdbctl compose place outside options linked mounted db backup && docker compose up -d")).await;
+    run(a, &format!("{FILES}\nnetdbctl compose place outside options linked shared mounted db backup && docker compose up -d")).await;
     run(a, "docker compose exec db sh -c 'echo 1 >/data/row; echo 2 >/anonymous/row'").await;
     let before = starts(a).await;
     check_refusals(a, b).await;
     assert_eq!(starts(a).await, before);
+
+    b.shell("mkdir /srv/nas && touch /srv/nas/old").await.unwrap();
+    refused(
+        a,
+        &format!("{MOVE} shared b"),
+        &["  ./local ", "doesn't see the files that host a has in /srv/nas"],
+    )
+    .await;
+    assert_eq!(run(a, "ls -A ../nas").await, "");
 
     run(a, CUT_TAR).await;
     refused(
@@ -181,8 +193,13 @@ async fn an_unfinished_move_never_starts_a_service_on_deleted_or_other_data() {
     run(a, &back).await;
     assert_eq!(run(a, ROWS).await, rows);
 
-    // Moving back starts the service, although it has never run on the target.
+    // The service has been started without its anonymous volumes.
     refused(a, &there, &["the start on host b failed"]).await;
+    run(b, "docker compose down && docker compose up -d").await;
+    refused(a, &back, &["lacks its data"]).await;
+    run(b, "docker rm -f shop-db-1").await;
+
+    // Moving back starts the service, although it doesn't run on the target.
     run(a, &back).await;
     assert_eq!(run(a, ROWS).await, rows);
 

@@ -179,8 +179,8 @@ impl Pending {
                     None => client.erase(&owner.host_id, &row).await?,
                 }
                 return Err(Failure::Failed(format!(
-                    "failed to write {}: {error}. The placement is unchanged. Make the directory writable, or pass \
-                     `--print` to `place` and save the text yourself",
+                    "failed to write {}: {error}. The placement is unchanged. Make the directory writable or free \
+                     some space, or pass `--print` to `place` and save the text yourself",
                     path.display()
                 )));
             }

@@ -48,7 +48,8 @@ pub(in crate::commands::compose) async fn run(
 ) -> Result<(), Failure> {
     let mut summary = Summary::default();
     let done = pursue((options, request), (client, cluster), &mut summary, io).await;
-    done.inspect_err(|_| summary.print_remains(io))
+    done.inspect_err(|_| summary.print_remains(io))?;
+    summary.illness.map_or(Ok(()), |why| Err(Failure::Failed(why)))
 }
 
 async fn pursue(
@@ -181,8 +182,8 @@ fn finish(
                 "{why}\nCorrect that, or move the data back with `{back}`."
             )));
         }
-        Some(_) => summary.unstarted.clone_from(&session.record.running),
-        None => {}
+        _ if moves_on => summary.unstarted.clone_from(&session.record.running),
+        _ => {}
     }
     summary.add_move(&session.record);
     let source = session.side(Side::Source);
@@ -273,8 +274,10 @@ fn start(
     if !session.record.running.is_empty() {
         tell(io, &format!("{}: starting {}", host.name, words(&session.record.running)));
     }
-    let Launch { failure, services } = session.ask(side, Step::Start, io)?;
+    let Launch { failure, illness, services } = session.ask(side, Step::Start, io)?;
     summary.stopped_ms = session.stopped.map(|it| it.elapsed().as_millis());
+    summary.illness =
+        illness.map(|why| format!("on host {}, {why}. See `netdbctl compose logs`", host.name));
     if let Some(why) = failure {
         return Ok(Some(format!("the start on host {} failed: {why}", host.name)));
     }

@@ -74,7 +74,12 @@ impl Mover {
                 to_value(survey::run(&site, *draft, &found).await?)
             }
             Step::Examine(survey) => to_value(examine::run(&site, &survey, placement.is_some())?),
-            Step::Layout(services) => to_value(layout::read(&site, &services)?),
+            Step::Mark { name, directories, is_wanted } => {
+                to_value(layout::mark(&name, directories, is_wanted))
+            }
+            Step::Layout { services, marker } => {
+                to_value(layout::read_marked(&site, &services, &marker)?)
+            }
             Step::Audit => to_value(layout::audit(&site, record()?, &stores()?)?),
             Step::Record(record) => to_value(site.record(record.map(|it| *it)).await?),
             Step::Run(words) => {

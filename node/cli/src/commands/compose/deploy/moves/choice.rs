@@ -1,7 +1,10 @@
 //! Decides what a move consists of, what forbids it, and how an interrupted move goes on. Its only I/O is to look up the
 //! mounted paths.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 
 use netnode_api::{
     compose::{DataStore, Move, MoveHost, MovePhase, MoveStage, Projects, shell_word},
@@ -145,6 +148,37 @@ pub(super) fn course(
             ));
         }
     };
+    check_reachable(record, (course, stage), [source, target])?;
+    if let Some(other) = [source, target]
+        .iter()
+        .filter_map(|it| it.record())
+        .find(|it| course == Course::Copy && !it.is_same(record))
+    {
+        return fail(format!(
+            "the move of {} to host {} is unfinished, so nothing was changed. `netdbctl compose ps` shows how to end it",
+            words(&other.services),
+            other.target.name
+        ));
+    }
+    match record.services.iter().find(|it| has(target, it) && !target.is_lost) {
+        Some(name) if matches!(stage, None | Some(MoveStage::Open)) && course != Course::Wait => {
+            fail(format!(
+                "service {name} is already placed on host {0}, so nothing was changed. Run `netdbctl compose place \
+                 --host {0} --drop {1}` first",
+                record.target.name,
+                shell_word(name)
+            ))
+        }
+        _ => Ok(course),
+    }
+}
+
+/// Fails unless the command has reached the hosts that its course needs.
+fn check_reachable(
+    record: &Move,
+    (course, stage): (Course, Option<MoveStage>),
+    [source, target]: [&Party; 2],
+) -> Result<(), Failure> {
     let is_sealed = source.record().is_some_and(|it| it.phase != MovePhase::Copying);
     let needed: &[_] = match (course, stage) {
         (Course::Wait, _) => &[],
@@ -159,7 +193,8 @@ pub(super) fn course(
     if let Some(why) = needed.iter().find_map(|it| it.unreachable.as_ref()) {
         let advice = match (course, stage) {
             (Course::Copy, Some(_)) if !is_sealed => {
-                format!(" To return to host {}, run `{cancel}`.", record.source.name)
+                let source = &record.source.name;
+                format!(" To return to host {source}, run `{}`.", record.command(source))
             }
             (Course::Cancel, _) if source.unreachable.is_none() => format!(
                 " Only host {0} knows whether it has started on the new data. If {0} is lost, remove it with `netdbctl \
@@ -169,30 +204,9 @@ pub(super) fn course(
             ),
             _ => String::new(),
         };
-        return fail(format!("{why}\nNothing was changed.{advice}"));
+        return Err(Failure::Failed(format!("{why}\nNothing was changed.{advice}")));
     }
-    if let Some(other) = needed
-        .iter()
-        .filter_map(|it| it.record())
-        .find(|it| course == Course::Copy && !it.is_same(record))
-    {
-        return fail(format!(
-            "the move of {} to host {} is unfinished, so nothing was changed. `netdbctl compose ps` shows how to end it",
-            words(&other.services),
-            other.target.name
-        ));
-    }
-    match record.services.iter().find(|it| has(target, it) && !target.is_lost) {
-        Some(name) if matches!(stage, None | Some(MoveStage::Open)) && course != Course::Wait => {
-            fail(format!(
-                "service {name} is already placed on host {0}, so nothing was changed. Run `netdbctl compose place --host \
-             {0} --drop {1}` first",
-                record.target.name,
-                shell_word(name)
-            ))
-        }
-        _ => Ok(course),
-    }
+    Ok(())
 }
 
 pub(super) fn on_host(host: &str, obstacles: &[String]) -> Vec<String> {
@@ -205,8 +219,7 @@ pub(super) fn obstacles(survey: &Survey, target: &Readiness, stack: &Stack) -> V
     let mut all: Vec<_> =
         [on_host(from, &survey.obstacles), on_host(to, &target.obstacles)].concat();
     let read = stack.definition.items.iter().filter(|it| it.1.is_read_by_compose).map(|it| it.0);
-    let is_copied =
-        |it: &std::path::Path| survey.record.stores.contains(&DataStore::Path(it.into()));
+    let is_copied = |it: &Path| survey.record.stores.contains(&DataStore::Path(it.into()));
     all.extend(read.filter(|it| it.ancestors().any(is_copied)).map(|it| {
         format!(
             "every host needs {}, but it is part of the data. Move it to another directory",
@@ -258,8 +271,9 @@ pub(super) fn missing_images(survey: &Survey, target: &Readiness) -> BTreeMap<St
     needed.map(|it| (it.clone(), size(it))).collect()
 }
 
-/// The reasons why the target's Compose would start the services on other data than the copy.
-pub(super) fn differences(survey: &Survey, target: &Layout) -> Vec<String> {
+/// The reasons why the target's Compose would start the services on other data than the source's. `marked` has the shared
+/// directories in which the source has created a file.
+pub(super) fn differences(survey: &Survey, target: &Layout, marked: &[PathBuf]) -> Vec<String> {
     let (source, from, to) =
         (&survey.layout, &survey.record.source.name, &survey.record.target.name);
     let mut all = on_host(to, &target.obstacles);
@@ -273,6 +287,17 @@ pub(super) fn differences(survey: &Survey, target: &Layout) -> Vec<String> {
              `netdbctl compose up`, and use paths that are relative to the project"
         )
     }));
+    for (name, mounts) in &source.shared {
+        let is_seen =
+            |path: &String| target.shared.get(name).is_some_and(|it| it.contains_key(path));
+        all.extend(mounts.iter().filter(|it| marked.contains(it.1) && !is_seen(it.0)).map(|(_, path)| {
+            format!(
+                "service {name} declares shared storage, but host {to} doesn't see the files that host {from} has in {}. \
+                 Mount that storage on {to}",
+                path.display()
+            )
+        }));
+    }
     for (name, mounts) in &source.provided {
         let is_there =
             |path: &String| target.provided.get(name).is_some_and(|it| it.contains_key(path));

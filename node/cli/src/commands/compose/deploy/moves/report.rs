@@ -45,6 +45,9 @@ pub(super) struct Summary {
     /// The commands that remove old data, by host.
     removals: BTreeMap<String, Vec<String>>,
     pub(super) clients: Vec<String>,
+    /// Why a service that has started doesn't work.
+    #[serde(rename = "problem")]
+    pub(super) illness: Option<String>,
     /// The ID of the host on which this command has left the services.
     #[serde(skip)]
     pub(super) home: Option<String>,

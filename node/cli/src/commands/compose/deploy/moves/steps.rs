@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    path::PathBuf,
 };
 
 use netnode_api::compose::{DataStore, Move};
@@ -22,8 +23,17 @@ pub(crate) enum Step {
     Survey(Box<Move>),
     /// Checks the target, and returns its [`Readiness`].
     Examine(Box<Survey>),
-    /// Returns the [`Layout`] of these services.
-    Layout(BTreeSet<String>),
+    /// Creates or removes a file of this name in each of these directories.
+    Mark {
+        name: String,
+        directories: Vec<PathBuf>,
+        is_wanted: bool,
+    },
+    /// Returns the [`Layout`] of these services. It has only the shared directories that contain the marker.
+    Layout {
+        services: BTreeSet<String>,
+        marker: String,
+    },
     /// Returns an [`Audit`].
     Audit,
     /// Saves or removes the host's record.
@@ -98,8 +108,10 @@ pub(crate) struct Layout {
     pub(crate) images: BTreeMap<String, String>,
     /// The data to copy, by service and path in the container.
     pub(crate) copied: Mounts<DataStore>,
-    /// The read-only and shared paths that have content on the host.
+    /// The read-only paths that have content on the host.
     pub(crate) provided: Mounts<String>,
+    /// The directories to which the services write, and which a label declares to be the same on all hosts.
+    pub(crate) shared: Mounts<PathBuf>,
     /// The paths in the containers of all other mounts.
     pub(crate) uncopied: BTreeSet<String>,
     /// The addresses on the host at which each service publishes a port, each with whether it is for UDP.
@@ -147,7 +159,10 @@ pub(crate) type Digests = Vec<BTreeMap<String, String>>;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Launch {
+    /// Why Compose has not started the containers.
     pub(crate) failure: Option<String>,
+    /// Why a container that has started doesn't work.
+    pub(crate) illness: Option<String>,
     /// The netnode services of which the containers have become backends.
     pub(crate) services: BTreeSet<String>,
 }

@@ -190,8 +190,8 @@ fn the_target_must_mount_the_copy_and_have_the_paths_that_stay() {
         layout: layout("data", &["/media"]),
         ..Survey::default()
     };
-    assert_eq!(choice::differences(&survey, &layout("data", &["/media"])), [""; 0]);
-    let found = choice::differences(&survey, &layout("other", &[])).join("\n");
+    assert_eq!(choice::differences(&survey, &layout("data", &["/media"]), &[]), [""; 0]);
+    let found = choice::differences(&survey, &layout("other", &[]), &[]).join("\n");
     assert!(found.contains("other mounts") && found.contains("uses /mnt/media"), "{found}");
 }
 

@@ -1,6 +1,6 @@
 //! The way of a move from its first check to its commit.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, path::PathBuf, time::Instant};
 
 use netnode_api::compose::{MovePhase, MoveStage};
 
@@ -136,9 +136,14 @@ fn prepare_target(
             reply => stop_at(&[reply.map_or_default(|it| session.links.failure(&it.0, it.1))])?,
         }
     }
-    let layout: Layout =
-        session.ask(Side::Target, Step::Layout(session.record.services.clone()), io)?;
-    stop_at(&choice::differences(survey, &layout))?;
+    let marker = format!(".netnode-move-{}", session.record.id);
+    let mark = |directories, is_wanted| Step::Mark { name: marker.clone(), directories, is_wanted };
+    let shared = survey.layout.shared.values().flat_map(BTreeMap::values).cloned().collect();
+    let writable: Vec<PathBuf> = session.ask(Side::Source, mark(shared, true), io)?;
+    let read = Step::Layout { services: session.record.services.clone(), marker: marker.clone() };
+    let layout = session.ask::<Layout>(Side::Target, read, io);
+    session.run(Side::Source, mark(writable.clone(), false), io)?;
+    stop_at(&choice::differences(survey, &layout?, &writable))?;
     session.place(Side::Target, &["--dry-run"], io)?;
     let missing = choice::missing_images(survey, readiness);
     for (name, bytes) in &missing {

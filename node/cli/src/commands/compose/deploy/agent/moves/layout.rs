@@ -2,7 +2,10 @@
 
 use std::{
     collections::BTreeSet,
+    fs::{self, File},
+    io::ErrorKind,
     net::IpAddr,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -28,6 +31,8 @@ enum Treatment {
     Copy(DataStore),
     /// The target must have its own content at this path.
     Provide(PathBuf),
+    /// The target must see the same files at this path.
+    Share(PathBuf),
     /// The mount has no data of this host.
     Ignore,
     Refuse(String),
@@ -77,6 +82,10 @@ pub(super) fn read(site: &Site<'_>, services: &BTreeSet<String>) -> Result<Layou
                     let path = path.display().to_string();
                     layout.provided.entry(name.clone()).or_default().insert(target, path);
                 }
+                Treatment::Share(path) => {
+                    let directory = path.ancestors().find(|it| it.is_dir()).unwrap_or(&path);
+                    layout.shared.entry(name.clone()).or_default().insert(target, directory.into());
+                }
                 Treatment::Refuse(why) => layout.obstacles.push(format!("service {name} {why}")),
                 Treatment::Provide(_) | Treatment::Ignore => {}
             }
@@ -92,6 +101,31 @@ pub(super) fn read(site: &Site<'_>, services: &BTreeSet<String>) -> Result<Layou
         provided.retain(|_, path| !copied.iter().any(|it| Path::new(path).starts_with(it)));
     }
     Ok(layout)
+}
+
+/// Like [`read`], but omits the shared directories in which this host doesn't see the file `marker`.
+pub(super) fn read_marked(
+    site: &Site<'_>,
+    services: &BTreeSet<String>,
+    marker: &str,
+) -> Result<Layout, Failure> {
+    let mut layout = read(site, services)?;
+    layout.shared.values_mut().for_each(|it| it.retain(|_, path| path.join(marker).exists()));
+    Ok(layout)
+}
+
+/// See [`Step::Mark`](super::Step::Mark). Returns the directories that root can write to.
+pub(super) fn mark(name: &str, mut directories: Vec<PathBuf>, is_wanted: bool) -> Vec<PathBuf> {
+    // A file server may deny root the access, which shows that the directory is not this host's.
+    directories.retain(|it| {
+        let done = if is_wanted {
+            File::create_new(it.join(name)).map(drop)
+        } else {
+            fs::remove_file(it.join(name))
+        };
+        done.err().is_none_or(|it| it.kind() != ErrorKind::PermissionDenied)
+    });
+    directories
 }
 
 /// See [`Audit`].
@@ -110,6 +144,7 @@ pub(super) fn audit(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<A
 
 fn treat(project: &Project, (service, mount): (&Service, &Mount), directory: &Path) -> Treatment {
     let is_left = mount.read_only || has_shared_storage(&service.labels);
+    let leave = if mount.read_only { Treatment::Provide } else { Treatment::Share };
     let path = project.host_path(mount).map(|it| PathBuf::from(unescape(&it.to_string_lossy())));
     let refuse = |what: String, change: &str| {
         Treatment::Refuse(format!(
@@ -125,7 +160,7 @@ fn treat(project: &Project, (service, mount): (&Service, &Mount), directory: &Pa
             MountContent::Data if volume.driver_opts.is_empty() => {
                 Treatment::Copy(DataStore::Volume(name.clone()))
             }
-            _ if is_left => path.map_or(Treatment::Ignore, Treatment::Provide),
+            _ if is_left => path.map_or(Treatment::Ignore, leave),
             MountContent::Data => refuse(format!("volume {name}, which has `driver_opts`"), ""),
             _ if is_local => Treatment::Ignore,
             _ => refuse(format!("volume {name} of the driver {}", volume.driver), ""),
@@ -137,8 +172,12 @@ fn treat(project: &Project, (service, mount): (&Service, &Mount), directory: &Pa
     };
     let (real, root, shown) = (resolve(&path), resolve(directory), path.display());
     let relative = path.strip_prefix(directory).or_else(|_| path.strip_prefix(&root));
+    // Each host has its own project directory, so only a link or a mount in it can lead to shared storage.
+    let device = |path: &Path| path.ancestors().find_map(|it| Some(it.metadata().ok()?.dev()));
+    let is_own =
+        relative.as_ref().is_ok_and(|it| root.join(it) == real) && device(&real) == device(&root);
     match relative {
-        _ if is_left => Treatment::Provide(path),
+        _ if mount.read_only || (is_left && !is_own) => leave(path.clone()),
         _ if real == root => refuse(
             "the project's directory itself".into(),
             "To move the data, put it into a subdirectory, and mount that. ",

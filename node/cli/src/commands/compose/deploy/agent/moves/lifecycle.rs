@@ -178,6 +178,12 @@ pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(
     let missing: Vec<_> = record.containers.iter().filter(is_missing).collect();
     let images = containers::inspect_images(&missing.iter().map(|it| &it.image).collect())?;
     for container in missing {
+        let image = images.get(&container.image).ok_or_else(|| {
+            Failure::Failed(format!(
+                "image {} has been removed. Pull it, or load it from the other host",
+                container.image
+            ))
+        })?;
         let labels = [
             (COMPOSE_PROJECT, site.project),
             (SERVICE_LABEL, &container.service),
@@ -189,8 +195,7 @@ pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(
         let volumes = &container.anonymous_volumes;
         options.extend(volumes.iter().map(|(path, name)| format!("--volume={name}:{path}:nocopy")));
         // Otherwise Docker creates a further volume for each of the image's paths.
-        let paths =
-            images.get(&container.image).into_iter().flat_map(|it| it.config.volumes.keys());
+        let paths = image.config.volumes.keys();
         let paths = paths.filter(|it| !volumes.contains_key(it.trim_end_matches('/')));
         options.extend(paths.map(|it| format!("--tmpfs={it}")));
         let fixed = [
@@ -251,7 +256,7 @@ pub(super) async fn start(
     };
     let created = existed.iter().copied().filter(|it| carried.contains(it) || stays_stopped(it));
     let done = up("--no-start", created.collect());
-    let done = done.and(check_volumes(record, &existed, &site.containers(record)?));
+    check_volumes(record, &existed, &site.containers(record)?).map_err(Failure::Failed)?;
     if let Err(why) = done.and_then(|()| up("--no-recreate", started.clone())) {
         return Ok(Launch { failure: Some(why), ..Launch::default() });
     }
@@ -271,12 +276,12 @@ async fn await_backends(
         found.retain(|it| service_of(it).is_some_and(|it| services.contains(it)));
         let outcomes = found.iter().filter(|it| it.has_health_check() || !it.is_running());
         let outcomes: Vec<_> = outcomes.map(|it| (it.name(), it.outcome(Goal::Healthy))).collect();
-        launch.failure = outcomes.iter().find_map(|it| match it {
+        launch.illness = outcomes.iter().find_map(|it| match it {
             (name, Some(Outcome::Failed(why))) => Some(format!("container {name} failed: {why}")),
             _ => None,
         });
         match outcomes.iter().find(|it| it.1.is_none()) {
-            _ if launch.failure.is_some() => return Ok(launch),
+            _ if launch.illness.is_some() => return Ok(launch),
             None => break found,
             Some((name, _)) if reminded.elapsed() >= REMINDER_INTERVAL => {
                 lines(format!("still waiting until {name} is healthy"));

@@ -188,7 +188,7 @@ fn measure(
     let lost =
         known.into_iter().flatten().filter(|it| survey.data.iter().all(|data| data.store != **it));
     let lost = lost.map(|it| {
-        format!("{it} has been removed from this host or from the Compose files since the move began. Restore it")
+        format!("{it} was part of the move, but has been removed, or is no longer mounted. Restore it, or cancel the move")
     });
     survey.obstacles.extend(lost.collect::<Vec<_>>());
     Ok(())
