@@ -48,11 +48,13 @@ fi
 
 %preun
 if [ "$1" -eq 0 ]; then
+	# Only a refusal has the exit code 1. Invalid settings or a damaged program must not keep the package from going.
+	netnode cleanup --docker --dry-run || [ $? != 1 ] || exit 1
 	systemctl --quiet disable netnode.service || true
 	if [ -d /run/systemd/system ]; then
 		systemctl stop netnode.service netnode-docker.socket || true
 	fi
-	netnode cleanup || true
+	netnode cleanup --docker || netnode cleanup || true
 fi
 
 %postun

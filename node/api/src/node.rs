@@ -147,7 +147,7 @@ pub struct Rejoined {
 #[serde(default, deny_unknown_fields)]
 pub struct Leave {
     /// Leave even if this host has the only copy of the authority key, or the data of a service that other hosts use.
-    /// Another host can then start the service with old or empty data.
+    /// Another host can then start the service with old or empty data. Also leave while Docker containers are running.
     pub force: bool,
 }
 

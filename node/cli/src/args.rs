@@ -193,7 +193,7 @@ pub(crate) enum Command {
         /// Do not prompt for confirmation
         #[arg(long, short)]
         yes: bool,
-        /// Leave even if only this host has the authority key, or data that other hosts use
+        /// Leave despite running containers, the only authority key, or data that other hosts use
         #[arg(long)]
         force: bool,
         #[command(flatten)]

@@ -497,9 +497,15 @@ removes the network configuration that netnode created, and stops netnode. The
 remaining hosts replace the join token and the cluster key. To use this host
 again, you must join it to the cluster again.
 
+The command also removes netnode's networks from Docker, and the override files
+of placed Compose projects. It keeps all containers and volumes, so
+`docker compose up -d` then starts a whole project on a bridge.
+
 The command refuses while this host holds a service with data that other hosts
 use, or has the only copy of the authority key. Move them first, or pass
---force.
+--force. It also refuses while a Docker container is running on one of netnode's
+networks. With --force, Docker keeps that network, and you can restart the
+container after this host has joined again.
 
 If the address ranges cannot be transferred within 15 seconds, the command
 prints a warning. You can recover them with `netdbctl ipam reclaim` on another

@@ -98,7 +98,9 @@ pub use netnode_lifecycle::{
 pub use networks::{
     differences::{Difference, check_networks},
     gateway_bridge::{check_defaults, docker_setup, restrictive_defaults, used_networks},
-    leave::remove_networks,
+    leave::{
+        connected_containers, has_stored_networks, remove_networks, remove_networks_without_daemon,
+    },
 };
 use networks::{follow::follow_networks, ipam, registry::Registry, removal};
 pub use notes::{Note, Notes};
@@ -213,7 +215,7 @@ pub async fn run(config: Config) -> Infallible {
     std::future::pending().await
 }
 
-/// Rejects Docker's requests with the error `why`. Used when netnode cannot start.
+/// Rejects Docker's requests with the error `why`. Used when netnode cannot start, or is being uninstalled.
 pub async fn refuse(plugin: &Path, why: &str) -> Infallible {
     let socket = bind_with_retry(plugin).await;
     let why = why.to_owned();

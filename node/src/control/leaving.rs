@@ -1,4 +1,5 @@
-//! Keeps a host from leaving with something that the remaining hosts need, and that only this host has.
+//! Keeps a host from leaving with something that the remaining hosts need and that only this host has, or with
+//! running containers, whose networks Docker would have to keep.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,11 @@ struct Loss {
 
 /// Names all losses at once, because `--force` accepts all of them.
 pub(super) async fn check(control: &Control) -> Result<(), ApiError> {
-    let losses = [held_services(&control.db).await?, authority_key(control).await?];
+    let losses = [
+        held_services(&control.db).await?,
+        authority_key(control).await?,
+        running_containers(control).await,
+    ];
     let (what, remedies): (Vec<_>, Vec<_>) =
         losses.into_iter().flatten().map(|it| (it.what, it.remedy)).unzip();
     if what.is_empty() {
@@ -27,6 +32,14 @@ pub(super) async fn check(control: &Control) -> Result<(), ApiError> {
     let message = format!("this host has not left, because it has {}", what.join(", and "));
     let hint = format!("{}. To leave anyway, pass --force", remedies.join("; "));
     Err(Problem::new(Code::Conflict, message).with_hint(hint).into())
+}
+
+async fn running_containers(control: &Control) -> Option<Loss> {
+    let names = netnode_docker::connected_containers(control.docker.as_ref()?).await?;
+    (!names.is_empty()).then(|| Loss {
+        what: format!("containers that are running on netnode's networks ({})", names.join(", ")),
+        remedy: format!("stop the containers with `docker stop {}`", names.join(" ")),
+    })
 }
 
 async fn authority_key(control: &Control) -> Result<Option<Loss>, ApiError> {

@@ -11,6 +11,7 @@ pub(crate) mod logging;
 mod namespaces;
 mod reload;
 pub(crate) mod setup;
+pub(crate) mod uninstall;
 mod waiting;
 
 use std::{iter, path::Path, pin::pin, sync::Arc, time::Duration};

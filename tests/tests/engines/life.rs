@@ -1,5 +1,4 @@
-//! Tests Docker networks when hosts reconnect after a partition, allocate addresses while a host is off, and leave the
-//! cluster.
+//! Tests Docker networks when hosts reconnect after a partition, and allocate addresses while a host is off.
 
 use std::path::Path;
 
@@ -155,28 +154,6 @@ async fn a_service_vip_allocated_while_a_host_is_off_leaves_low_addresses_free_f
         .await
         .unwrap();
     a.container("two", &["--network=fixed", "--ip=10.99.0.3"], &[]).await.unwrap();
-}
-
-#[tokio::test]
-async fn leaving_the_cluster_removes_unused_docker_networks_and_lists_attached_containers() {
-    let test = "leaving_the_cluster_removes_unused_docker_networks_and_lists_attached_containers";
-    let Some(engines) = Engines::start(test, 1).await.unwrap() else { return };
-    let (machine, node) = (&engines.machines[0], &engines.cluster.nodes[0]);
-    node.netdbctl(&["network", "create", "unused"]).await.unwrap().succeeded().unwrap();
-    machine.docker(&[&CREATE[..], &["null", "used"]].concat()).await.unwrap();
-    machine.container("app", &["--network=used"], &[]).await.unwrap();
-    until("Docker has the network", async || {
-        machine.docker(&["network", "inspect", "unused"]).await
-    })
-    .await
-    .unwrap();
-    let said = node.netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap().stderr;
-    assert!(said.contains("Docker keeps network used for its containers (app)"), "{said}");
-    let left = machine
-        .docker(&["network", "ls", "--filter=driver=netnode", "--format={{.Name}}"])
-        .await
-        .unwrap();
-    assert_eq!(left.trim(), "used");
 }
 
 #[tokio::test]

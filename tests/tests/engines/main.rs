@@ -90,6 +90,7 @@ mod policy_stack;
 mod redirects;
 mod shared_names;
 mod stories;
+mod uninstall;
 mod vendor_guide;
 mod vendor_networks;
 mod why;

@@ -333,7 +333,7 @@ async fn containers_are_reported_but_not_reconnected_after_leave_and_join(mut en
     };
     until("the containers connect", async || connects(&nodes[0]).await).await.unwrap();
 
-    nodes[1].netdbctl(&["leave", "--yes"]).await.unwrap().succeeded().unwrap();
+    nodes[1].netdbctl(&["leave", "--yes", "--force"]).await.unwrap().succeeded().unwrap();
     nodes[1].wait_end().await.unwrap();
     until("the host joins again", async || {
         let token = nodes[0].netdbctl(&["token", "show"]).await?.succeeded()?.stdout;

@@ -33,6 +33,7 @@ use netnode_api::{
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+pub(super) use self::change::remove_override_files;
 use self::{
     deploy::hosts::Cluster,
     plan::{Action, Facts, OverrideFile, Plan},
@@ -56,10 +57,18 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
     if let Some(ComposeCommand::Agent { request }) = &options.command {
         return deploy::agent::run(request.as_deref(), client, io).await;
     }
-    let cluster = Cluster::read(client).await?;
     if options.dry_run {
         writeln!(io.err, "This is a dry run, so nothing is changed.")?;
     }
+    if let Some(ComposeCommand::Change(change)) = &options.command {
+        let result = change::run(client, &options, change).await?;
+        return if options.json {
+            print_json(io, &json!({ "result": result }))
+        } else {
+            print(io, &result)
+        };
+    }
+    let cluster = Cluster::read(client).await?;
     let project = || project_name(&options, &cluster);
     match &options.command {
         Some(ComposeCommand::Up(up)) => deploy::up::run((&options, up), (client, &cluster), io),
@@ -83,15 +92,6 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
                     "--directory is only for another host. Run this command in the project's directory".into(),
                 )),
                 None => update(&options, Some(request), (client, cluster.projects), io).await,
-            }
-        }
-        Some(ComposeCommand::Change(change)) => {
-            move_guards::check_change(&cluster.projects, change, project)?;
-            let result = change::run(client, &options, change, &cluster.projects).await?;
-            if options.json {
-                print_json(io, &json!({ "result": result }))
-            } else {
-                print(io, &result)
             }
         }
         _ => update(&options, None, (client, cluster.projects), io).await,

@@ -11,7 +11,7 @@ use netnode_api::{
     node::{Change, Member, MemberState, Reloaded},
 };
 
-use super::{confirm, print_json, require_terminal};
+use super::{compose, confirm, print_json, require_terminal};
 use crate::{
     Io,
     failure::Failure,
@@ -85,7 +85,9 @@ pub(super) async fn leave(
     }
     let stays = |member: &Member| !member.is_self && member.state != MemberState::Left;
     let others_stay = client.members().await?.iter().any(stays);
-    let left = if force { client.force_leave().await? } else { client.leave().await? };
+    let projects = client.projects().await?;
+    let mut left = if force { client.force_leave().await? } else { client.leave().await? };
+    let notes = compose::remove_override_files(client, &projects, &mut left.warnings).await;
     if json {
         return print_json(io, &left);
     }
@@ -94,6 +96,9 @@ pub(super) async fn leave(
         writeln!(io.err, "{label} {}", text::escaped(warning))?;
     }
     writeln!(io.out, "left the cluster; netnode is stopping")?;
+    for note in notes {
+        writeln!(io.err, "{}", text::escape_controls(&note))?;
+    }
     if others_stay {
         writeln!(
             io.err,

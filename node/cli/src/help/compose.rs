@@ -86,6 +86,8 @@ The command refuses while this host holds a service with data that other hosts
 use. With --force, this host still holds the service, until you delete its
 volumes or run `promote` on another host.
 
+The command also works on a host that has left its cluster.
+
 Examples:
   netdbctl compose undo";
 

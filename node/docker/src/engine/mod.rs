@@ -182,6 +182,31 @@ impl Engine {
             .map(drop)
     }
 
+    /// Makes a stopped container refer to a removed network by its name instead of its ID, with the same settings. Docker
+    /// stores only the name of a network that doesn't exist, and looks it up at the container's next start.
+    ///
+    /// Returns `false`, and changes nothing, if the container has a fixed MAC address, which Docker would forget.
+    pub(crate) async fn connect_by_name(
+        &self,
+        network: &str,
+        container: &str,
+    ) -> Result<bool, EngineError> {
+        let found: Value = self.get(&format!("/containers/{container}/json")).await?;
+        if found
+            .pointer("/Config/MacAddress")
+            .and_then(Value::as_str)
+            .is_some_and(|it| !it.is_empty())
+        {
+            return Ok(false);
+        }
+        let settings = found.pointer("/NetworkSettings/Networks").and_then(|it| it.get(network));
+        let Some(mut settings) = settings.and_then(Value::as_object).cloned() else {
+            return Ok(false);
+        };
+        settings.remove("NetworkID");
+        self.connect(network, container, &settings.into()).await.map(|()| true)
+    }
+
     pub(crate) async fn remove_network(&self, id: &str) -> Result<(), EngineError> {
         self.exchange(Method::DELETE, &format!("/networks/{id}"), None).await.map(|_| ())
     }

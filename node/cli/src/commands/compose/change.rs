@@ -1,13 +1,10 @@
 //! The subcommands of `netdbctl compose`, which change a project that is already on the cluster's networks.
 
-use std::{
-    path::PathBuf,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::{path::PathBuf, time::Duration};
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::{Projects, SERVICE_LABEL, host_project, shell_word},
+    compose::{PROJECT_LABEL, Placement, Projects, SERVICE_LABEL, host_project, shell_word},
     error::Code,
     networks::{DOCKER_LABEL, Network},
     policies::Policy,
@@ -21,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     POLL_INTERVAL, assignment, docker,
     model::Project,
-    pins,
+    move_guards, now_us, pins,
     place::Removal,
     sources::{Content, Sources},
 };
@@ -43,7 +40,6 @@ pub(super) async fn run(
     client: &Client,
     options: &Compose,
     change: &ComposeChange,
-    projects: &Projects,
 ) -> Result<String, Failure> {
     let (command, held, hosts) = match change {
         ComposeChange::Promote(held) => (Command::Promote, held, "this host only"),
@@ -53,6 +49,14 @@ pub(super) async fn run(
             let project = read_project(options)?.name;
             let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
             let candidates = candidates.unwrap_or_default();
+            let projects = &match client.projects().await {
+                // The service responds like this while it is idle.
+                Err(ClientError::Refused(it)) if it.code == Code::Starting => {
+                    return undo_without_cluster(client, options, &project, candidates).await;
+                }
+                projects => projects?,
+            };
+            move_guards::check_undo(projects, &project)?;
             if options.files.project_name.is_none() {
                 check_name(&project, projects, &candidates)?;
             }
@@ -75,6 +79,27 @@ pub(super) async fn run(
         "The names of service {service} now lead to {hosts}. If it isn't running here, start it. Open connections are \
          not moved."
     ))
+}
+
+/// Removes the override files of a host that has just left. `projects` is from before. Returns what to tell the user.
+pub(in crate::commands) async fn remove_override_files(
+    client: &Client,
+    projects: &Projects,
+    warnings: &mut Vec<String>,
+) -> Vec<String> {
+    let (mut notes, without_rows) = (Vec::new(), Projects::default());
+    for Placement { project, file, .. } in
+        projects.placements.iter().filter(|it| it.is_self).map(|it| &it.record)
+    {
+        let done = Removal::new(project, projects, Vec::new()).notes();
+        match Removal::new(project, &without_rows, vec![file.into()]).apply(client).await {
+            Ok(()) => notes.extend(done),
+            Err(_) => warnings.push(format!(
+                "failed to remove {file}. Remove it before you run `docker compose up`"
+            )),
+        }
+    }
+    notes
 }
 
 /// Refuses an `undo` that would do nothing, because the directory was placed under another project name.
@@ -112,6 +137,7 @@ async fn decide(
     let project = if *container { Project::default() } else { read_project(options)? };
     wait_for_sync(client).await?;
     let (status, projects) = (client.status().await?, client.projects().await?);
+    move_guards::check_promotion(&projects, &project.name, service)?;
     let target = Target {
         project: &project.name,
         service,
@@ -122,9 +148,7 @@ async fn decide(
             .map(|it| &**it),
         host_project: &host_project(&project.name, &status.name),
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_us = now.as_micros().try_into().unwrap_or(i64::MAX);
-    service_names::command(&projects, &status.node.as_str().into(), (command, target), now_us)
+    service_names::command(&projects, &status.node.as_str().into(), (command, target), now_us())
         .map_err(|refusal| Failure::NotFound(refusal.to_string()))
 }
 
@@ -139,7 +163,7 @@ async fn check_held(client: &Client, options: &Compose, project: &str) -> Result
         if Instant::now() >= deadline {
             return Err(Failure::Failed(format!(
                 "this host has the data of {}, and other hosts use project {project}, so nothing was changed. To move \
-                 a service, copy its data, and run `{}` on its new host. To remove the project everywhere, or to \
+                 a service, run `netdbctl compose move`, or copy its data, and run `{}` on its new host. To remove the project everywhere, or to \
                  recreate its networks, run `netdbctl {} undo --force`; no other host can then start these services \
                  without `promote`",
                 assignment::words(needed.iter().map(|it| &it.service)),
@@ -167,19 +191,9 @@ async fn undo(
     let Undo { from_docker, from_cluster: networks } =
         Undo::new(project, projects, &all, is_synced);
     let is_affected = |name: &str| from_docker.iter().any(|it| it.name == name);
-    let local: Vec<_> =
-        in_docker.iter().filter(|(name, is_ours)| **is_ours && is_affected(name)).collect();
-    for (name, _) in &local {
-        let filter = format!("network={name}");
-        if let Some(running) =
-            docker::run(&["ps", "--format", "{{.Names}}", "--filter", &filter])?.lines().next()
-        {
-            return Err(Failure::Failed(format!(
-                "container {running} is running on network {name}, so nothing was changed. Run `docker {} stop` first",
-                options.files.command()
-            )));
-        }
-    }
+    let local = in_docker.iter().filter(|(name, is_ours)| **is_ours && is_affected(name));
+    let local: Vec<_> = local.map(|(name, _)| name.as_str()).collect();
+    check_stopped(options, &local)?;
     for Network { id, name, .. } in &networks {
         if client.policies(Some(id)).await?.policies.iter().any(Policy::belongs_to_network) {
             return Err(Failure::Failed(format!(
@@ -201,14 +215,7 @@ async fn undo(
         if let Some(own) = own {
             client.erase(&client.status().await?.node, own).await?;
         }
-        for (name, _) in &local {
-            // The plugin may remove the network first, if no container has used it.
-            if let Err(failure) = docker::run(&["network", "rm", name])
-                && docker::networks()?.contains_key(*name)
-            {
-                return Err(failure);
-            }
-        }
+        remove_from_docker(&local)?;
         for network in &networks {
             remove_from_cluster(client, network)
                 .await
@@ -219,6 +226,57 @@ async fn undo(
         "Removed the networks of project {project} from this host{}. {START_AGAIN}.",
         if networks.is_empty() { "" } else { " and from the cluster" }
     )))
+}
+
+/// Removes what a project has kept on a host that has left its cluster.
+async fn undo_without_cluster(
+    client: &Client,
+    options: &Compose,
+    project: &str,
+    candidates: Vec<PathBuf>,
+) -> Result<String, Failure> {
+    let (projects, filter) = (Projects::default(), format!("label={PROJECT_LABEL}={project}"));
+    let placement = Removal::new(project, &projects, candidates);
+    let local = docker::run(&["network", "ls", "--format", "{{.Name}}", "--filter", &filter])?;
+    let local: Vec<_> = local.lines().collect();
+    check_stopped(options, &local)?;
+    if !options.dry_run {
+        placement.apply(client).await?;
+        remove_from_docker(&local)?;
+    }
+    let result = if local.is_empty() {
+        format!("This host is not part of a cluster, and has no network of project {project}.")
+    } else {
+        format!("Removed the networks of project {project} from this host. {START_AGAIN}.")
+    };
+    Ok([vec![result], placement.notes()].concat().join(" "))
+}
+
+fn check_stopped(options: &Compose, networks: &[&str]) -> Result<(), Failure> {
+    for name in networks {
+        let filter = format!("network={name}");
+        if let Some(running) =
+            docker::run(&["ps", "--format", "{{.Names}}", "--filter", &filter])?.lines().next()
+        {
+            return Err(Failure::Failed(format!(
+                "container {running} is running on network {name}, so nothing was changed. Run `docker {} stop` first",
+                options.files.command()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn remove_from_docker(networks: &[&str]) -> Result<(), Failure> {
+    for name in networks {
+        // The plugin may remove the network first, if no container has used it.
+        if let Err(failure) = docker::run(&["network", "rm", name])
+            && docker::networks()?.contains_key(*name)
+        {
+            return Err(failure);
+        }
+    }
+    Ok(())
 }
 
 /// Adds what `undo` has already done to the daemon's refusal to remove a network from the cluster.

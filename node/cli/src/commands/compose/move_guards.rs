@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, env};
 
 use netnode_api::compose::{Projects, UnfinishedMove};
 
-use crate::{args::compose::ComposeChange, failure::Failure};
+use crate::failure::Failure;
 
 /// The variable with which an agent marks the commands that it runs for a move.
 pub(super) const MOVE_STEP_VARIABLE: &str = "NETNODE_MOVE_STEP";
@@ -31,22 +31,18 @@ pub(super) fn check_placement(
     })
 }
 
-/// Guards `undo`, `promote` and `allow-copies`. The project's name is read only if any move is unfinished.
-pub(super) fn check_change(
+/// Guards `undo`, which would remove this host's record.
+pub(super) fn check_undo(projects: &Projects, project: &str) -> Result<(), Failure> {
+    refuse_if(projects, project, |it| takes_part(projects, it))
+}
+
+/// Guards `promote` and `allow-copies`.
+pub(super) fn check_promotion(
     projects: &Projects,
-    change: &ComposeChange,
-    project: impl FnOnce() -> Result<String, Failure>,
+    project: &str,
+    service: &str,
 ) -> Result<(), Failure> {
-    let is_concerned = |it: &UnfinishedMove<'_>| match change {
-        ComposeChange::Undo { .. } => takes_part(projects, it),
-        ComposeChange::Promote(held) | ComposeChange::AllowCopies(held) => {
-            it.is_blocking() && !held.container && it.record.services.contains(&held.service)
-        }
-    };
-    if !projects.unfinished_moves().any(|it| is_concerned(&it)) {
-        return Ok(());
-    }
-    refuse_if(projects, &project()?, is_concerned)
+    refuse_if(projects, project, |it| it.is_blocking() && it.record.services.contains(service))
 }
 
 /// Whether this host has a record of the move.
