@@ -274,7 +274,7 @@ pub fn encryption_benchmark(shell: &Shell) -> Result<PathBuf> {
     debian_root::wireguard_go(shell)
 }
 
-/// Returns the root file system of the hosts of `bench deploy`.
+/// Returns the root file system of the hosts of `bench deploy` and `bench move`.
 pub fn deploy_benchmark(shell: &Shell) -> Result<PathBuf> {
     debian_root::docker_host(shell)
 }

@@ -39,6 +39,14 @@ const SIDES: [(&str, &str); 2] =
     [("split", "netdbctl compose up"), ("whole", "docker compose up -d")];
 
 pub(super) fn run(options: &engines::Options) -> Result<ExitCode> {
+    run_on_debian(options, measure)
+}
+
+/// Runs a benchmark whose hosts need the root file system of Debian 13.
+pub(super) fn run_on_debian(
+    options: &engines::Options,
+    measure: impl AsyncFnOnce(u16) -> Result<Vec<Line>>,
+) -> Result<ExitCode> {
     let variable = Debian::Trixie.variable();
     let prepare = |child: &mut Command| {
         if env::var_os(&variable).is_none() {
@@ -114,7 +122,12 @@ fn file(layers: usize, width: usize) -> Result<String> {
 }
 
 /// Returns the duration of a command in microseconds.
-fn time(host: &Machine, directory: &str, line: &str) -> Result<f64> {
+pub(super) fn time(host: &Machine, directory: &str, line: &str) -> Result<f64> {
+    Ok(timed_output(host, directory, line)?.0)
+}
+
+/// Like [`time`], and also returns the command's standard output.
+pub(super) fn timed_output(host: &Machine, directory: &str, line: &str) -> Result<(f64, Vec<u8>)> {
     let mut command = host.docker_client("sh");
     command.args([
         "-c",
@@ -123,5 +136,5 @@ fn time(host: &Machine, directory: &str, line: &str) -> Result<f64> {
     let began = Instant::now();
     let done = command.output()?;
     ensure!(done.status.success(), "`{line}` failed: {}", String::from_utf8_lossy(&done.stderr));
-    Ok(began.elapsed().as_secs_f64() * 1e6)
+    Ok((began.elapsed().as_secs_f64() * 1e6, done.stdout))
 }

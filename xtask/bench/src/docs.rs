@@ -35,7 +35,7 @@ const PAGES: [&str; 3] =
 /// the directory with the release builds of the programs.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
-const BENCHMARKS: [Benchmark; 18] = [
+const BENCHMARKS: [Benchmark; 19] = [
     (
         "cluster",
         "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
@@ -51,6 +51,7 @@ const BENCHMARKS: [Benchmark; 18] = [
     ("engines", "xtask bench engines --json --programs DIR", results::lines),
     ("bridge", "xtask bench bridge --json --rounds 30 --programs DIR", results::lines),
     ("deploy", "xtask bench deploy --json --programs DIR", results::lines),
+    ("move", "xtask bench move --json --programs DIR", results::lines),
     ("idle", "xtask bench idle --json --programs DIR", results::lines),
     ("discovery", "xtask bench discovery --json --programs DIR", results::lines),
     ("services", "xtask bench services --json --programs DIR", results::lines),

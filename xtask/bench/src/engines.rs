@@ -48,7 +48,7 @@ pub(super) const MAX_MESSAGE: usize = 512;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Number of containers to start and stop on each network
+    /// Number of rounds to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=500))]
     rounds: u16,
     #[command(flatten)]

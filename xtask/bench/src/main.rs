@@ -19,6 +19,7 @@ mod figure;
 mod idle;
 mod lines;
 mod loopback;
+mod moves;
 mod policies;
 mod programs;
 mod release;
@@ -56,6 +57,7 @@ Examples:
   cargo xtask bench encryption
   cargo xtask bench engines
   cargo xtask bench idle
+  cargo xtask bench move --rounds 5
   cargo xtask bench policies
   cargo xtask bench release
   cargo xtask bench scale
@@ -118,6 +120,9 @@ enum Benchmark {
     /// Measure small clusters: idle costs compared with Swarm and Serf, external names, the loss of a host
     #[command(after_help = EXAMPLES)]
     Idle(idle::Options),
+    /// Compare the copy of `netdbctl compose move` with `tar | ssh tar`, for one large file and for many small files
+    #[command(after_help = EXAMPLES)]
+    Move(engines::Options),
     /// Measure network policies: the cost of a connection and of rule updates, compared with no rules
     #[command(after_help = EXAMPLES)]
     Policies(policies::Options),
@@ -150,6 +155,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         Some(Benchmark::Encryption(options)) => encryption::run(options),
         Some(Benchmark::Engines(options)) => engines::run(options, engines::measure),
         Some(Benchmark::Idle(options)) => idle::run(options),
+        Some(Benchmark::Move(options)) => moves::run(options),
         Some(Benchmark::Policies(options)) => policies::run(options),
         Some(Benchmark::Release(options)) => release::run(options),
         Some(Benchmark::Scale(options)) => scale::run(options),
@@ -166,6 +172,7 @@ fn run(options: &Options) -> Result<ExitCode> {
             println!("{:<10} {}", "encryption", encryption::ABOUT);
             println!("{:<10} {}", "engines", engines::ABOUT);
             println!("{:<10} {}", "idle", idle::ABOUT);
+            println!("{:<10} {}", "move", moves::ABOUT);
             println!("{:<10} {}", "policies", policies::ABOUT);
             println!("{:<10} {}", "release", release::ABOUT);
             println!("{:<10} {}", "scale", scale::ABOUT);
