@@ -12,6 +12,7 @@ pub(super) mod logs;
 mod messages;
 pub(super) mod moves;
 mod order;
+mod pipes;
 pub(super) mod place;
 mod references;
 mod send;

@@ -12,6 +12,7 @@ mod placement;
 mod services;
 mod stream;
 mod tree;
+mod writeback;
 
 use std::{
     env,

@@ -4,11 +4,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     env,
     io::{self, BufRead, BufReader, Read, Write},
-    os::unix::process::CommandExt,
+    os::{fd::AsFd, unix::process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, Once, Weak,
         mpsc::{Receiver, SyncSender, sync_channel},
     },
     thread::{self, JoinHandle},
@@ -18,6 +18,7 @@ use std::{
 use super::{
     hosts::Host,
     messages::{AS_ROOT, Greeting, PROTOCOL, Reply, Request},
+    pipes,
     ssh::{CONNECT_TIMEOUT, Identity, Login, SSH_FAILED},
     tell,
 };
@@ -80,7 +81,9 @@ impl Links {
 
     /// Passes the chunks that any agent sends on to this host's agent.
     pub(super) fn relay_to(&self, host: &str) {
-        let input = self.inputs.get(host).map_or_default(Arc::downgrade);
+        let input = self.inputs.get(host);
+        let _ = input.map(|it| it.lock().map(|it| pipes::enlarge(&*it)));
+        let input = input.map_or_default(Arc::downgrade);
         let _ = self.receiver.lock().map(|mut it| *it = input);
     }
 
@@ -124,9 +127,11 @@ impl Links {
         self.names.insert(host.id.clone(), host.name.clone());
         let (id, sender, receiver) = (host.id.clone(), self.sender.clone(), self.receiver.clone());
         thread::spawn(move || {
+            let enlarged = Once::new();
             while let Some(Ok(line)) = output.by_ref().lines().next() {
                 match serde_json::from_str(&line) {
                     Ok(Reply::Chunk(len)) if len > 0 => {
+                        enlarged.call_once(|| pipes::enlarge(output.get_ref()));
                         relay(
                             len,
                             &mut output,
@@ -226,15 +231,15 @@ fn write_line(input: &Mutex<ChildStdin>, line: &str) {
 
 /// Passes on the next `len` bytes of `output`. If either agent has ended, its reader reports why.
 fn relay(len: usize, output: &mut BufReader<ChildStdout>, input: Option<&Mutex<ChildStdin>>) {
-    let mut chunk = output.take(len as u64);
+    let mut left = len;
     if let Some(Ok(mut input)) = input.map(Mutex::lock)
         && let Ok(line) = serde_json::to_string(&Request::Chunk(len))
+        && let Ok(source) = output.get_ref().as_fd().try_clone_to_owned()
+        && input.write_all((line + "\n").as_bytes()).is_ok()
     {
-        let _ = input
-            .write_all((line + "\n").as_bytes())
-            .and_then(|()| io::copy(&mut chunk, &mut *input));
+        let _ = pipes::forward((output, source), &mut *input, &mut left, drop);
     }
-    let _ = io::copy(&mut chunk, &mut io::sink());
+    let _ = io::copy(&mut output.take(left as u64), &mut io::sink());
 }
 
 /// The agent of this host.

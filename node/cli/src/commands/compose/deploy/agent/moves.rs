@@ -99,6 +99,7 @@ impl Mover {
             Step::Receive(Cargo::Image { .. }) => to_value(stream::receive_input(
                 Command::new("docker").args(["image", "load"]),
                 input,
+                drop,
             )?),
             Step::Send(Cargo::Data(data)) => to_value(stores()?.send(&data, input)?),
             Step::Receive(Cargo::Data(data)) => to_value(stores()?.receive(&data, input)?),

@@ -4,22 +4,25 @@
 
 use std::{
     fs::File,
-    io::{self, BufRead, Read, Write},
-    os::fd::AsFd,
+    io::{self, BufRead, BufReader, Read},
+    os::fd::{AsFd, OwnedFd},
     process::{Child, Command, Stdio},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
 use nix::unistd::alarm;
+use rustix::io::ioctl_fionread;
 
 use super::{
-    super::messages::{Reply, Request},
+    super::{
+        messages::{Reply, Request},
+        pipes,
+    },
     SILENCE_TIMEOUT_S, receive, send,
 };
 use crate::{failure::Failure, text};
 
-const MAX_CHUNK_BYTES: usize = 256 << 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A program that prints this much to its standard error has failed.
 const MAX_ERROR_BYTES: u64 = 600;
@@ -31,17 +34,24 @@ pub(super) fn send_output(
     input: &mut dyn BufRead,
 ) -> Result<(), Failure> {
     let mut program = Program::start(command.stdin(Stdio::null()).stdout(Stdio::piped()))?;
-    let mut archive = program.child.stdout.take().ok_or(Failure::Stopped)?;
+    let archive = program.child.stdout.take().ok_or(Failure::Stopped)?;
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    pipes::enlarge(&archive);
+    pipes::enlarge(&output);
     let sender = thread::spawn(move || {
-        let (mut chunk, mut sent, mut shown) = (vec![0; MAX_CHUNK_BYTES], 0, Instant::now());
+        let archive = File::from(OwnedFd::from(archive));
+        let (mut reader, mut sent, mut shown) = (BufReader::new(&archive), 0, Instant::now());
         loop {
-            let len = archive.read(&mut chunk).unwrap_or(0);
+            // A chunk is what the program has written so far, which the size of its pipe limits.
+            let buffered = reader.fill_buf().map_or(0, <[u8]>::len);
+            let piped = ioctl_fionread(&archive).map_or(0, |it| it.try_into().unwrap_or(0));
+            let len = buffered + piped;
             send(&mut output, &Reply::Chunk(len))?;
             if len == 0 {
                 return Ok::<_, Failure>(());
             }
-            output.write_all(chunk.get(..len).unwrap_or_default())?;
+            let mut left = len;
+            pipes::forward((&mut reader, &archive), &mut output, &mut left, drop)?;
             sent += len as u64;
             if shown.elapsed() >= PROGRESS_INTERVAL {
                 let (done, all) = (text::size(sent.min(bytes)), text::size(bytes));
@@ -59,28 +69,37 @@ pub(super) fn send_output(
     program.finish()
 }
 
-/// Writes the chunks that arrive to the input of `command`. That program has ended when this function returns.
-pub(super) fn receive_input(command: &mut Command, input: &mut dyn BufRead) -> Result<(), Failure> {
+/// Writes the chunks that arrive to the input of `command`, and passes their sizes to `count`. `input` must be the
+/// standard input. The program has ended when this function returns.
+pub(super) fn receive_input(
+    command: &mut Command,
+    input: &mut dyn BufRead,
+    mut count: impl FnMut(usize),
+) -> Result<(), Failure> {
     let mut program = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::null()))?;
-    let mut archive = program.child.stdin.take();
-    let mut chunk = vec![0; MAX_CHUNK_BYTES];
+    let mut archive = program.child.stdin.take().inspect(|it| pipes::enlarge(it));
+    pipes::enlarge(io::stdin());
     let mut pass_on = || loop {
-        let bytes = match receive(input, true)? {
+        let mut left = match receive(input, true)? {
             Some(Request::End) => return Ok(()),
-            Some(Request::Chunk(len)) => chunk.get_mut(..len).ok_or(Failure::Closed)?,
+            Some(Request::Chunk(len)) => len,
             _ => return Err(Failure::Closed),
         };
-        alarm::set(SILENCE_TIMEOUT_S);
-        input.read_exact(bytes)?;
-        alarm::cancel();
+        count(left);
         // After a full disk, tar would go on to the end of the archive, and fail for every file.
-        if archive
-            .as_mut()
-            .is_some_and(|it| it.write_all(bytes).is_err() || program.errors.is_finished())
-        {
+        if archive.as_mut().is_some_and(|it| {
+            pipes::forward((input, io::stdin()), it, &mut left, limit_silence).is_err()
+                || program.errors.is_finished()
+        }) {
             archive = None;
             // A program may succeed before the padding of its archive has arrived.
             if !program.child.wait()?.success() {
+                return Err(Failure::Closed);
+            }
+        }
+        if left > 0 {
+            limit_silence(true);
+            if io::copy(&mut input.take(left as u64), &mut io::sink())? < left as u64 {
                 return Err(Failure::Closed);
             }
         }
@@ -89,6 +108,15 @@ pub(super) fn receive_input(command: &mut Command, input: &mut dyn BufRead) -> R
     alarm::cancel();
     drop(archive);
     program.finish().and(passed)
+}
+
+/// A slow disk is no silence of the command, so only a wait for the input has a time limit.
+fn limit_silence(awaits_input: bool) {
+    if awaits_input {
+        alarm::set(SILENCE_TIMEOUT_S);
+    } else {
+        alarm::cancel();
+    }
 }
 
 struct Program {

@@ -16,7 +16,9 @@ use netnode_api::compose::{DataStore, Move};
 use nix::unistd::syncfs;
 
 use super::{
-    super::{checkout::failed, containers::Container, output::Lines, stream, tree},
+    super::{
+        checkout::failed, containers::Container, output::Lines, stream, tree, writeback::Writeback,
+    },
     vacancy::{is_vacant, rename},
     volumes::{self, Volumes},
 };
@@ -157,11 +159,11 @@ impl Stores {
         input: &mut dyn BufRead,
     ) -> Result<(), Failure> {
         let received = self.prepare(data).and_then(|path| {
-            let unpack = tree::unpack(&staging(&path));
-            stream::receive_input(
-                &mut unpack.map_err(|it| failed("write beside", &path, &it))?,
-                input,
-            )
+            let unwritten = |error| failed("write beside", &path, &error);
+            let mut unpack = tree::unpack(&staging(&path)).map_err(unwritten)?;
+            let mut writeback = Writeback::start(&staging(&path)).map_err(unwritten)?;
+            stream::receive_input(&mut unpack, input, |bytes| writeback.count(bytes))?;
+            writeback.finish().map_err(unwritten)
         });
         if received.is_err() {
             let _ = self.remove_staging();
