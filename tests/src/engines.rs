@@ -79,6 +79,8 @@ pub struct Engines {
     pub hosts: Hosts,
     /// The root file system of each host that doesn't run this machine's programs.
     roots: Vec<Option<PathBuf>>,
+    /// Whether a host starts `sshd` when it boots.
+    has_sshd: bool,
 }
 
 impl Engines {
@@ -144,6 +146,10 @@ impl Engines {
         node.set_host(machine.host.clone());
         node.start().await?;
         link_sockets(machine, node).await?;
+        // Containers that restart with Docker may mount directories below the home.
+        if self.has_sshd {
+            ssh::start_sshd(machine, node).await?;
+        }
         machine.start_docker(&[]).await
     }
 
@@ -176,7 +182,7 @@ impl Engines {
         for (machine, node) in machines.iter().zip(&cluster.nodes) {
             link_sockets(machine, node).await?;
         }
-        Ok(Some(Self { cluster, machines, hosts, roots }))
+        Ok(Some(Self { cluster, machines, hosts, roots, has_sshd: false }))
     }
 }
 

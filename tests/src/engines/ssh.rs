@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 
-use super::Engines;
-use crate::{binaries::Binaries, wait::until};
+use super::{Engines, Machine};
+use crate::{binaries::Binaries, node::Node, wait::until};
 
 /// The home of root on every host, which shows the host's own folder.
 pub const HOME: &str = "/srv";
@@ -29,21 +29,24 @@ impl Engines {
     /// # Errors
     /// If a daemon fails to start, or a login fails.
     pub async fn connect_by_ssh(&mut self) -> Result<()> {
-        let netdbctl = Binaries::find()?.netdbctl;
         for ((machine, node), name) in self.machines.iter().zip(&mut self.cluster.nodes).zip('a'..)
         {
             node.set("NETNODE_NAME", &name.to_string());
             node.terminate().await?;
             node.start().await?;
-            let variables =
-                format!("netdbctl='{}' socket='{}'", netdbctl.display(), node.socket().display());
-            machine.shell(&format!("{variables}\n{SET_UP}")).await?;
+            start_sshd(machine, node).await?;
         }
+        self.has_sshd = true;
         self.cluster.wait_whole().await?;
-        for machine in &self.machines {
-            let login = format!("ssh -oBatchMode=yes {} true", machine.host.address);
-            until("sshd admits root", async || machine.shell(&login).await).await?;
-        }
         Ok(())
     }
+}
+
+pub(super) async fn start_sshd(machine: &Machine, node: &Node) -> Result<()> {
+    let netdbctl = Binaries::find()?.netdbctl;
+    let variables =
+        format!("netdbctl='{}' socket='{}'", netdbctl.display(), node.socket().display());
+    machine.shell(&format!("{variables}\n{SET_UP}")).await?;
+    let login = format!("ssh -oBatchMode=yes {} true", machine.host.address);
+    until("sshd admits root", async || machine.shell(&login).await).await.map(drop)
 }
