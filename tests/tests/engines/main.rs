@@ -77,6 +77,7 @@ mod life;
 mod managers;
 mod mesh_ports;
 mod move_from_bridge;
+mod moves;
 mod names;
 mod netavark;
 mod outside;

@@ -37,8 +37,8 @@ pack postgres:17 'export PGDATA=/var/lib/postgresql/data; chown postgres $PGDATA
     [ -e $PGDATA/PG_VERSION ] || su -p postgres -c "$(which initdb) --no-sync --pwfile /tmp/password"
     echo host all all all scram-sha-256 >$PGDATA/pg_hba.conf
     exec su -p postgres -c "exec $(which postgres) -h 0.0.0.0 -k /tmp"' "$pg/bin/postgres $pg/bin/initdb" \
-    "$pg/lib/plpgsql.so $pg/lib/hstore.so $pg/lib/dict_snowball.so usr/share/postgresql/17/*.* usr/share/postgresql/17/timezonesets
-    usr/share/postgresql/17/extension usr/share/zoneinfo/UTC" -c 'STOPSIGNAL INT'"#;
+    "$pg/lib/plpgsql.so $pg/lib/hstore.so $pg/lib/dict_snowball.so $pg/lib/amcheck.so usr/share/postgresql/17/*.*
+    usr/share/postgresql/17/timezonesets usr/share/postgresql/17/extension usr/share/zoneinfo/UTC" -c 'STOPSIGNAL INT'"#;
 /// As in its official image, Redis keeps its data in an anonymous volume.
 const SERVER_IMAGES: &str = r#"
 pack redis:8 'exec redis-server --dir /data --protected-mode no' usr/bin/redis-server '' -c 'VOLUME /data'

@@ -25,7 +25,7 @@ const DOCKER_HOST_PACKAGES: &str = "busybox-static,dbus,docker-cli,docker-compos
 const FIREWALL_HOST_PACKAGES: &str = "curl,dbus,dnsmasq-base,firewalld,iproute2,iptables,libpam-systemd,nftables,procps,systemd,\
                      systemd-sysv,ufw";
 const ANSIBLE_HOST_PACKAGES: &str = "ansible-core,apt,dbus,iproute2,iptables,openssh-client,openssh-server,procps,python3-apt,sudo,systemd,ufw,xz-utils";
-/// Debian ships `zabbix_get` with the Zabbix proxy.
+/// Debian ships `zabbix_get` and `sqlite3` with the Zabbix proxy.
 const SERVER_PACKAGES: &str = "base-files,bash,coreutils,miniflux,nginx,postgresql-17,redis-server,zabbix-agent,zabbix-proxy-sqlite3";
 const ARM64_PACKAGES: &str =
     "busybox,iproute2,kmod,libc-bin,linux-image-arm64,linux-image-arm64-16k";

@@ -5,12 +5,7 @@ pub(crate) mod lab;
 mod moving;
 mod silence;
 
-use std::env;
-
-use netdb_tests::{
-    engines::{COMPOSE_2_40, COMPOSE_5, Machine},
-    skips,
-};
+use netdb_tests::engines::{COMPOSE_2_40, COMPOSE_5, Machine};
 
 use self::lab::{HOME, refused, run, starts};
 use crate::guides::{save, wait_output};
@@ -88,20 +83,8 @@ async fn a_deployment_works_with_compose_5() {
 }
 
 async fn with_compose(test: &str, variable: &str) {
-    let Ok(folder) = env::var(variable) else {
-        let why =
-            format!("${variable} is not set: `cargo xtask test --long --lane engines` sets it");
-        return skips::left_out(test, &why);
-    };
-    let Some(engines) = lab::start(test).await else { return };
+    let Some(engines) = lab::start_with_compose(test, variable).await else { return };
     let [a, b] = &engines.machines[..] else { panic!("two hosts") };
-    for host in [a, b] {
-        let plugins = "/usr/local/lib/docker/cli-plugins";
-        host.shell(&format!("mkdir -p {plugins}; ln -s '{folder}/docker-compose' {plugins}"))
-            .await
-            .unwrap();
-        assert!(!host.shell("docker compose version --short").await.unwrap().starts_with("2.26"));
-    }
     deploy(a, b).await;
     check_edits(a, b).await;
     check_restarts(a, b).await;
