@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 
 use netdb::{MemberState, NetDb};
-use netnode_api::error::{Code, Problem};
+use netnode_api::{
+    compose::UnfinishedMove,
+    error::{Code, Problem},
+};
 use netnode_docker::CLAIMS_TABLE;
 use netnode_lifecycle::service_names::needed_elsewhere;
 
@@ -21,6 +24,7 @@ struct Loss {
 pub(super) async fn check(control: &Control) -> Result<(), ApiError> {
     let losses = [
         held_services(&control.db).await?,
+        unfinished_move(&control.db).await?,
         authority_key(control).await?,
         running_containers(control).await,
     ];
@@ -40,6 +44,15 @@ async fn running_containers(control: &Control) -> Option<Loss> {
         what: format!("containers that are running on netnode's networks ({})", names.join(", ")),
         remedy: format!("stop the containers with `docker stop {}`", names.join(" ")),
     })
+}
+
+async fn unfinished_move(db: &NetDb) -> Result<Option<Loss>, ApiError> {
+    let (projects, own) = (projects::read(db).await?, db.id().to_string());
+    let mut moves = projects.unfinished_moves().filter(UnfinishedMove::is_blocking);
+    Ok(moves.find(|it| it.record.source.id == own || it.record.target.id == own).map(|it| Loss {
+        what: format!("a part in an unfinished move of project {}", it.placement.record.project),
+        remedy: format!("finish the move with `{}`", it.record.command(&it.record.target.name)),
+    }))
 }
 
 async fn authority_key(control: &Control) -> Result<Option<Loss>, ApiError> {
@@ -72,7 +85,8 @@ async fn held_services(db: &NetDb) -> Result<Option<Loss>, ApiError> {
     Ok(needed.first().map(|first| Loss {
         what: format!("the data of {}, which other hosts use", services.join(", ")),
         remedy: format!(
-            "copy the data to another host, and run `{}` there, or else the service could start with old or empty data",
+            "run `netdbctl compose move`, or copy the data to another host and run `{}` there, or else the service could \
+             start with old or empty data",
             first.command("promote")
         ),
     }))

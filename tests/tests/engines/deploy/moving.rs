@@ -121,6 +121,7 @@ async fn an_unsafe_move_is_refused_and_a_cut_copy_is_never_committed() {
     for command in ["up", "place db backup", "promote db", "undo --force"] {
         refused(a, &format!("netdbctl compose {command}"), &["unfinished"]).await;
     }
+    refused(a, "netdbctl leave --yes", &["unfinished move"]).await;
     // A nightly job finds the service stopped.
     let read = "docker compose exec db cat /data/row /anonymous/row /file | xargs";
     run(a, &format!("docker system prune --force --volumes && {MOVE} db a")).await;
