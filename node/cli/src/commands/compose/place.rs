@@ -256,7 +256,7 @@ impl<'a> Removal<'a> {
 }
 
 /// Replaces a file atomically, and gives it to the owner of its directory.
-fn write(path: &Path, text: &str) -> io::Result<()> {
+pub(super) fn write(path: &Path, text: &str) -> io::Result<()> {
     let directory = File::open(path.parent().unwrap_or(Path::new(".")))?;
     let owner = directory.metadata()?;
     let options = files::Options { fsync: Fsync::File, mode: FILE_MODE, is_directory_shared: true };

@@ -128,6 +128,9 @@ pub(super) struct Update {
     pub(super) mode: u32,
     pub(super) revision: Revision,
     pub(super) changes: BTreeMap<PathBuf, PathUpdate>,
+    /// The name and text of an override file that removes all services. A host without a placement gets it before the
+    /// Compose files, so that nothing can start there if the command ends before `place`.
+    pub(super) empty_placement: Option<(PathBuf, String)>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,11 @@ use std::{
 use netnode_api::compose::shell_word;
 
 use super::{
-    super::{assignment::words, model::unescape},
+    super::{
+        assignment::words,
+        model::unescape,
+        override_file::{self, Addresses, Owner},
+    },
     definition::{Content, Item, Reason},
     hosts::Host,
     messages::{Action, Inspection, Inventory, PathUpdate, Update},
@@ -216,6 +220,26 @@ impl Shipment {
             };
             update.changes.insert(path.clone(), offer.change(action));
         }
+        let is_first = offers
+            .iter()
+            .any(|(path, it)| it.is_read_by_compose && it.stamp.is_some() && !has(path));
+        update.empty_placement =
+            stack.override_name.clone().filter(|_| is_first && !host.is_placed).map(|name| {
+                let owner = Owner {
+                    project: stack.project.name.clone(),
+                    host: host.name.clone(),
+                    host_id: host.id.clone(),
+                };
+                (
+                    name,
+                    override_file::render(
+                        &stack.project,
+                        &BTreeSet::new(),
+                        &owner,
+                        &Addresses::new(),
+                    ),
+                )
+            });
         let (name, place) =
             (&host.name, host.directory.as_ref().unwrap_or(&stack.directory).display());
         self.obstacles.extend(listed(&edited).map(|files| {

@@ -6,7 +6,11 @@ use std::{
 };
 
 use super::{
-    super::{docker::linked, model::Project, sources::Sources},
+    super::{
+        docker::{linked, resolve},
+        model::Project,
+        sources::Sources,
+    },
     definition::Definition,
     messages::Unplaced,
     references::References,
@@ -21,6 +25,8 @@ pub(super) struct Stack {
     /// The word `compose`, and the user's options relative to `directory`, so that they work in every copy.
     pub(super) compose: Vec<String>,
     pub(super) unplaced: Unplaced,
+    /// The name of the override file, if that is in `directory`.
+    pub(super) override_name: Option<PathBuf>,
     pub(super) definition: Definition,
     /// The files that Compose looks for in `directory`, and doesn't find.
     pub(super) absent: Vec<PathBuf>,
@@ -84,7 +90,19 @@ impl Stack {
         let env_file = options.env_file.is_empty().then_some(".env");
         let absent = sources.default_names().chain(env_file).map(PathBuf::from);
         let absent = absent.filter(|it| !directory.join(it).exists()).collect();
-        Ok(Self { project, directory, compose, unplaced, definition, absent, profiles })
+        let target = sources.target(&project.name).path;
+        let is_here = target.parent().is_some_and(|it| resolve(it) == resolve(&directory));
+        let override_name = target.file_name().filter(|_| is_here).map(PathBuf::from);
+        Ok(Self {
+            project,
+            directory,
+            compose,
+            unplaced,
+            override_name,
+            definition,
+            absent,
+            profiles,
+        })
     }
 
     /// A path as seen from the project's directory, which is how it is found in a copy elsewhere.

@@ -115,6 +115,7 @@ pub(super) fn stack(directory: &Path, mounts: &[&str]) -> Stack {
         directory: directory.into(),
         compose: Vec::new(),
         unplaced: super::messages::Unplaced::default(),
+        override_name: None,
         definition,
         absent: vec!["compose.yaml".into()],
         profiles: None,

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     super::{
-        super::{docker::resolve, now_us},
+        super::{docker::resolve, now_us, place},
         STATE_DIRECTORY,
         messages::{Action, Directory, Inspection, Inventory, PathUpdate, Update},
         variables::{self, command_in},
@@ -215,6 +215,7 @@ impl Checkout {
         let is_first = self.state.files.is_empty();
         let now_us = now_us();
         self.save_incoming(&update, now_us)?;
+        self.place_nothing(update.empty_placement)?;
         let mut moved: Option<PathBuf> = None;
         for (path, change) in update.changes {
             let Some((location, is_followed, before)) = self.inspected.get(&path).cloned() else {
@@ -263,6 +264,15 @@ impl Checkout {
         self.state.revision = Some(update.revision);
         self.state.incoming.clear();
         self.save()
+    }
+
+    fn place_nothing(&mut self, file: Option<(PathBuf, String)>) -> Result<(), Failure> {
+        let file = file.map(|(name, text)| (self.directory.join(name), text));
+        if let Some((path, text)) = file.filter(|it| it.0.symlink_metadata().is_err()) {
+            place::write(&path, &text).map_err(|it| failed("write", &path, &it))?;
+            self.created.push(path);
+        }
+        Ok(())
     }
 
     fn save_incoming(&mut self, update: &Update, now_us: i64) -> Result<(), Failure> {
