@@ -51,7 +51,7 @@ const BENCHMARKS: [Benchmark; 19] = [
     ("engines", "xtask bench engines --json --programs DIR", results::lines),
     ("bridge", "xtask bench bridge --json --rounds 30 --programs DIR", results::lines),
     ("deploy", "xtask bench deploy --json --programs DIR", results::lines),
-    ("move", "xtask bench move --json --programs DIR", results::lines),
+    ("move", "xtask bench move --json --rounds 5 --programs DIR", results::lines),
     ("idle", "xtask bench idle --json --programs DIR", results::lines),
     ("discovery", "xtask bench discovery --json --programs DIR", results::lines),
     ("services", "xtask bench services --json --programs DIR", results::lines),
