@@ -62,6 +62,17 @@ async fn the_first_move_to_a_host_survives_a_kill_at_every_step_before_the_stop(
     }
 }
 
+/// The target's `place` outlives the source's agent, and commits the move without the command.
+#[tokio::test]
+async fn a_move_resumes_after_the_sources_agent_was_killed_during_the_commit() {
+    let test = "a_move_resumes_after_the_sources_agent_was_killed_during_the_commit";
+    let Some(mut lab) = Lab::start(test).await else { return };
+    lab.resume().await;
+    let point = Point::new(Moment::After, Side::Target, "place: docker container inspect", 1);
+    let (victim, reach) = (Victim::Agent(Side::Source), Reach::Alone);
+    Kill { point, victim, reach, recovery: Recovery::Resume }.run(&mut lab).await;
+}
+
 async fn sweep(test: &str, part: usize) {
     let Some(mut lab) = Lab::start(test).await else { return };
     // Only the first move has to set up its target.
