@@ -153,6 +153,10 @@ async fn update(
     let mut printed = None;
     if let Some(pending) = pending.filter(|_| plan.obstacles.is_empty()) {
         let text = pending.save(client, &facts, &mut plan, options.dry_run).await?;
+        // Until the file had the services, `docker compose up --remove-orphans` could remove their carriers.
+        if let Some(record) = pending.arriving(&facts).filter(|_| !options.dry_run) {
+            deploy::agent::create_carriers(&facts.project.name, record)?;
+        }
         printed = request.is_some_and(|it| it.print && !options.json).then_some(text);
     }
     report(io, options, &facts, plan, printed)

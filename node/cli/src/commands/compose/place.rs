@@ -14,7 +14,7 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    compose::{MovePhase, Placement, Projects},
+    compose::{Move, MovePhase, Placement, Projects},
     files::{self, Fsync},
 };
 
@@ -121,6 +121,14 @@ pub(super) fn other_file(facts: &Facts, target: &Target) -> Option<String> {
 }
 
 impl Pending {
+    /// The unfinished move whose services this placement gives to this host.
+    pub(super) fn arriving<'a>(&self, facts: &'a Facts) -> Option<&'a Move> {
+        let record = facts.projects.own_placement(&self.owner.project)?.moving.as_ref()?;
+        let is_arriving =
+            record.phase != MovePhase::Placed && record.services.is_subset(&self.services);
+        is_arriving.then_some(record)
+    }
+
     /// Saves the row and the file, once the project's networks exist. Returns the file's text.
     pub(super) async fn save(
         &self,

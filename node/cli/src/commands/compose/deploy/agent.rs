@@ -29,6 +29,7 @@ use nix::{
 };
 use serde::Serialize;
 
+pub(in crate::commands::compose) use self::moves::carriers::create as create_carriers;
 use self::{checkout::Checkout, moves::Mover, output::Lines, services::Services};
 use super::messages::{AS_ROOT, Execution, Greeting, PROTOCOL, Reply, Request};
 use crate::{Io, failure::Failure};

@@ -1,5 +1,6 @@
 //! Runs the steps of `netdbctl compose move` on this host.
 
+pub(super) mod carriers;
 mod examine;
 mod layout;
 mod lifecycle;
@@ -128,10 +129,8 @@ impl Site<'_> {
         command
     }
 
-    /// The containers of the services that move.
     fn containers(&self, record: &Move) -> Result<Vec<Container>, Failure> {
-        let all = containers::of_project(self.project)?.into_iter();
-        Ok(all.filter(|it| record.services.contains(&it.0)).flat_map(|it| it.1).collect())
+        containers_of(self.project, record)
     }
 
     /// Refuses to look for the data in another copy of the project than the one that is placed.
@@ -183,4 +182,10 @@ impl Site<'_> {
         let request = SetPins { project: self.project.to_owned(), pins, ..SetPins::default() };
         Ok(self.client.set_pins(&request).await.map(drop)?)
     }
+}
+
+/// The containers of the services that move.
+fn containers_of(project: &str, record: &Move) -> Result<Vec<Container>, Failure> {
+    let all = containers::of_project(project)?.into_iter();
+    Ok(all.filter(|it| record.services.contains(&it.0)).flat_map(|it| it.1).collect())
 }

@@ -162,8 +162,13 @@ impl<'a> Session<'a> {
         io: &mut Io<'_>,
     ) -> Result<T, Failure> {
         self.request(side, &Request::Move(step))?;
-        let reply = self.links.next_reply(io);
-        self.answer(side, reply.map(|it| it.1))
+        let reply = self.reply(side, io);
+        self.answer(side, reply)
+    }
+
+    /// Waits for a host's reply. If another agent ends meanwhile, the next step on its host fails.
+    pub(super) fn reply(&mut self, side: Side, io: &mut Io<'_>) -> Option<Reply> {
+        self.links.replies(io).remove(&self.side(side).host.id)
     }
 
     /// Runs a step whose result doesn't matter.

@@ -131,10 +131,8 @@ fn prepare_target(
         let dropped = project.services.keys().map(|it| format!("--drop={it}"));
         let words = ["place".to_owned()].into_iter().chain(dropped).collect();
         session.links.send(&target.id, &Request::Place { project: project.name.clone(), words });
-        match session.links.next_reply(io) {
-            Some((_, Reply::Placed(_))) => {}
-            reply => stop_at(&[reply.map_or_default(|it| session.links.failure(&it.0, it.1))])?,
-        }
+        let reply = session.reply(Side::Target, io).filter(|it| !matches!(it, Reply::Placed(_)));
+        stop_at(reply.map(|it| session.links.failure(&target.id, it)).as_slice())?;
     }
     let marker = format!(".netnode-move-{}", session.record.id);
     let mark = |directories, is_wanted| Step::Mark { name: marker.clone(), directories, is_wanted };

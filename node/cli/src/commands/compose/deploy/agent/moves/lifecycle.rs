@@ -1,7 +1,4 @@
 //! Stops, removes and starts the containers of a move.
-//!
-//! Compose can't be told which anonymous volume to use, but it keeps the volumes of a container that it replaces. A
-//! *carrier* is a container that has only those volumes, and can't run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,20 +7,20 @@ use std::{
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::{Move, MovePhase, MovedContainer},
+    compose::{Move, MovePhase},
     error::Code,
 };
-use netnode_lifecycle::docker::COMPOSE_PROJECT;
 use tokio::time::{Instant, sleep};
 
 use super::{
     super::{
-        containers::{self, Container, NUMBER_LABEL, SERVICE_LABEL},
+        containers::{self, Container, SERVICE_LABEL},
         output::{self, Lines},
     },
     Site,
+    carriers::{self, check_volumes, is_carrier},
     stores::Stores,
-    survey::{anonymous_volumes, own_files},
+    survey::own_files,
 };
 use crate::{
     commands::compose::{
@@ -36,9 +33,6 @@ use crate::{
     failure::Failure,
 };
 
-const HASH_LABEL: &str = "com.docker.compose.config-hash";
-/// The hash of a carrier. No service has it, so Compose always replaces the carrier.
-const CARRIER_HASH: &str = "netnode-carrier";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,11 +46,7 @@ pub(super) fn starts(all: &[Container]) -> Starts {
     all.iter().map(|it| (it.id.clone(), it.state.started_at.clone())).collect()
 }
 
-fn is_carrier(container: &Container) -> bool {
-    container.config.labels.get(HASH_LABEL).is_some_and(|it| it == CARRIER_HASH)
-}
-
-fn service_of(container: &Container) -> Option<&String> {
+pub(super) fn service_of(container: &Container) -> Option<&String> {
     container.config.labels.get(SERVICE_LABEL)
 }
 
@@ -64,35 +54,6 @@ fn service_of(container: &Container) -> Option<&String> {
 fn on_all<'a>(words: &[&str], all: impl IntoIterator<Item = &'a Container>) -> Result<(), Failure> {
     let ids: Vec<_> = all.into_iter().map(|it| &*it.id).collect();
     if ids.is_empty() { Ok(()) } else { docker::run(&[words, &ids].concat()).map(drop) }
-}
-
-/// The container that has the service and the number of a recorded container.
-fn successor<'a>(recorded: &MovedContainer, found: &'a [Container]) -> Option<&'a Container> {
-    let is_same = |it: &&Container| {
-        (service_of(it), it.config.labels.get(NUMBER_LABEL))
-            == (Some(&recorded.service), Some(&recorded.number))
-    };
-    found.iter().find(is_same)
-}
-
-/// Fails if an anonymous volume of these services has no container that mounts it.
-fn check_volumes(
-    record: &Move,
-    services: &BTreeSet<&String>,
-    found: &[Container],
-) -> Result<(), String> {
-    for recorded in record.containers.iter().filter(|it| services.contains(&it.service)) {
-        let mounted = successor(recorded, found).map_or_default(anonymous_volumes);
-        if let Some((path, name)) =
-            recorded.anonymous_volumes.iter().find(|it| mounted.get(it.0) != Some(it.1))
-        {
-            return Err(format!(
-                "container {0} lacks its data, the volume {name} at {path}. Remove the container with `docker rm -f {0}`",
-                recorded.name
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// See [`Step::Stop`](super::Step::Stop). `stopped` has the surveyed containers, and gets their last starts.
@@ -165,50 +126,14 @@ fn image_of(container: &str, record: &Move) -> String {
     format!("netnode-moved:{container:.100}-{}", record.id)
 }
 
-/// Creates a carrier for each missing container with anonymous volumes.
+/// See [`Step::Carry`](super::Step::Carry).
 pub(super) fn carry(site: &Site<'_>, record: &Move, stores: &Stores) -> Result<(), Failure> {
     // Docker would replace a missing volume or path with an empty one.
     if let Some(store) = stores.missing().next().filter(|_| record.target.id == site.host_id) {
         return Err(Failure::Failed(format!("{store} has just been removed")));
     }
     stores.volumes.leave_shelters()?;
-    let found = site.containers(record)?;
-    let is_missing =
-        |it: &&MovedContainer| !it.anonymous_volumes.is_empty() && successor(it, &found).is_none();
-    let missing: Vec<_> = record.containers.iter().filter(is_missing).collect();
-    let images = containers::inspect_images(&missing.iter().map(|it| &it.image).collect())?;
-    for container in missing {
-        let image = images.get(&container.image).ok_or_else(|| {
-            Failure::Failed(format!(
-                "image {} has been removed. Pull it, or load it from the other host",
-                container.image
-            ))
-        })?;
-        let labels = [
-            (COMPOSE_PROJECT, site.project),
-            (SERVICE_LABEL, &container.service),
-            (NUMBER_LABEL, &container.number),
-            (HASH_LABEL, CARRIER_HASH),
-            ("com.docker.compose.oneoff", "False"),
-        ];
-        let mut options = Vec::from(labels.map(|(name, value)| format!("--label={name}={value}")));
-        let volumes = &container.anonymous_volumes;
-        options.extend(volumes.iter().map(|(path, name)| format!("--volume={name}:{path}:nocopy")));
-        // Otherwise Docker creates a further volume for each of the image's paths.
-        let paths = image.config.volumes.keys();
-        let paths = paths.filter(|it| !volumes.contains_key(it.trim_end_matches('/')));
-        options.extend(paths.map(|it| format!("--tmpfs={it}")));
-        let fixed = [
-            "create",
-            "--network=none",
-            "--entrypoint=/run-docker-compose-up",
-            "--name",
-            &container.name,
-        ];
-        let options: Vec<_> = options.iter().map(String::as_str).collect();
-        docker::run(&[&fixed, &*options, &["--", &container.image]].concat())?;
-    }
-    Ok(())
+    carriers::create(site.project, record)
 }
 
 pub(super) fn restore(site: &Site<'_>, record: &Move) -> Result<(), Failure> {
