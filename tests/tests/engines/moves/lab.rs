@@ -41,7 +41,7 @@ volumes: { named: {} }
 "#;
 pub(super) const MOUNT_COUNT: usize = 4;
 /// Prints the destination and the source of each mount.
-const MOUNTS: &str = r#"docker inspect -f '{{range .Mounts}}{{println .Destination .Source}}{{end}}' shop-db-1 | grep . | sort"#;
+const MOUNTS: &str = r"docker inspect -f '{{range .Mounts}}{{println .Destination .Source}}{{end}}' shop-db-1 | grep . | sort";
 /// Adds files with every kind of metadata to a mount. The hosts have no `setfattr` or `setfacl`, but `tar` can do both.
 const SEED: &str = r"mkdir -p seed/empty; head -c 600000 /dev/urandom >seed/random; truncate -s 8M seed/sparse
 ln seed/random seed/hard; ln -s /nowhere seed/soft; mkfifo seed/pipe; echo $mount >seed/marked

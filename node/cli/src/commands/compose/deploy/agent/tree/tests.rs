@@ -126,7 +126,8 @@ fn the_staging_directory_is_new_and_inherits_nothing() {
 fn each_difference_changes_its_own_aspect() {
     let (_scratch, top) = scratch();
     let [a, b, link] = ["a", "b", "link"].map(|it| top.join(it));
-    let chunks = |first: u8, second: u8| [[first; CHUNK_BYTES], [second; CHUNK_BYTES]].concat();
+    let chunks =
+        |first: u8, second: u8| [vec![first; CHUNK_BYTES], vec![second; CHUNK_BYTES]].concat();
     let write = |path: &Path, bytes: &[u8]| fs::write(path, bytes).unwrap();
     write(&a, &chunks(1, 2));
     write(&b, b"");
@@ -166,8 +167,8 @@ fn holes_are_kept_and_never_read() {
     let copy = copy(&top, &scratch);
     assert_eq!(digest(&copy).unwrap(), digest(&top).unwrap());
     assert_eq!(measure(&copy).unwrap(), (bytes, entries));
-    let fill = || file.write_all_at(&vec![0; 3 * CHUNK_BYTES], TERABYTE / 2 + 5001).unwrap();
-    assert!(changes(&top, fill).is_empty());
+    let add_zeros = || file.write_all_at(&vec![0; 3 * CHUNK_BYTES], TERABYTE / 2 + 5001).unwrap();
+    assert!(changes(&top, add_zeros).is_empty());
     assert_eq!(changes(&top, || file.write_all_at(b"x", TERABYTE - 1).unwrap()), ["contents"]);
 }
 
@@ -290,12 +291,14 @@ fn differences(a: &BTreeMap<String, String>, b: &BTreeMap<String, String>) -> Ve
 }
 
 fn reset_times(top: &Path) {
-    fs::read_dir(top).unwrap().for_each(|it| set_time(&it.unwrap().path(), 1, 0));
+    for entry in fs::read_dir(top).unwrap() {
+        set_time(&entry.unwrap().path(), 1, 0);
+    }
     set_time(top, 1, 0);
 }
 
-fn set_time(path: &Path, tv_sec: i64, tv_nsec: i64) {
-    let time = Timespec { tv_sec, tv_nsec };
+fn set_time(path: &Path, seconds: i64, nanos: i64) {
+    let time = Timespec { tv_sec: seconds, tv_nsec: nanos };
     let times = Timestamps { last_access: time, last_modification: time };
     rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW).unwrap();
 }
