@@ -223,23 +223,7 @@ impl Shipment {
         let is_first = offers
             .iter()
             .any(|(path, it)| it.is_read_by_compose && it.stamp.is_some() && !has(path));
-        update.empty_placement =
-            stack.override_name.clone().filter(|_| is_first && !host.is_placed).map(|name| {
-                let owner = Owner {
-                    project: stack.project.name.clone(),
-                    host: host.name.clone(),
-                    host_id: host.id.clone(),
-                };
-                (
-                    name,
-                    override_file::render(
-                        &stack.project,
-                        &BTreeSet::new(),
-                        &owner,
-                        &Addresses::new(),
-                    ),
-                )
-            });
+        update.empty_placement = empty_placement(stack, host).filter(|_| is_first);
         let (name, place) =
             (&host.name, host.directory.as_ref().unwrap_or(&stack.directory).display());
         self.obstacles.extend(listed(&edited).map(|files| {
@@ -363,6 +347,17 @@ impl Offer {
             action,
         }
     }
+}
+
+/// See [`Update::empty_placement`].
+fn empty_placement(stack: &Stack, host: &Host) -> Option<(PathBuf, String)> {
+    let name = stack.override_name.clone().filter(|_| !host.is_placed)?;
+    let owner = Owner {
+        project: stack.project.name.clone(),
+        host: host.name.clone(),
+        host_id: host.id.clone(),
+    };
+    Some((name, override_file::render(&stack.project, &BTreeSet::new(), &owner, &Addresses::new())))
 }
 
 fn is_needed(item: &Item, host: &Host) -> bool {

@@ -13,7 +13,7 @@ use std::{
 };
 
 use netnode_api::compose::{DataStore, Move};
-use nix::unistd::syncfs;
+use nix::{errno::Errno, sys::statvfs::statvfs, unistd::syncfs};
 
 use super::{
     super::{
@@ -165,10 +165,17 @@ impl Stores {
             stream::receive_input(&mut unpack, input, |bytes| writeback.count(bytes))?;
             writeback.finish().map_err(unwritten)
         });
-        if received.is_err() {
+        received.map_err(|why| {
+            // tar reports a partial write without its cause.
+            let disk = self.path(&data.store).and_then(|it| statvfs(&staging(it)).ok());
+            let is_full = disk.is_some_and(|it| it.blocks_available() == 0);
             let _ = self.remove_staging();
-        }
-        received
+            if !is_full {
+                return why;
+            }
+            let full = io::Error::from(Errno::ENOSPC);
+            Failure::Failed(format!("failed to write {}: {full}. Free some space", data.store))
+        })
     }
 
     /// Creates the volume, or the directories above the path.
