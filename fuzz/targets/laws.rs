@@ -171,7 +171,7 @@ impl Run {
             operation,
             value: self.written.to_be_bytes().as_slice().into(),
         };
-        Some(self.cluster.call(node, |node, now| node.write(now, &write))?.ok()?.dot)
+        Some(self.cluster.call(node, |node, now| node.write(now, &write))?.ok()?.version())
     }
 
     fn write(&mut self, node: usize, key: u8, operation: Operation) {

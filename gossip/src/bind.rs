@@ -45,24 +45,24 @@ pub enum BindError {
         address: SocketAddr,
     },
     /// Any other system error.
-    #[error("failed to listen on {protocol} {address}: {source}")]
+    #[error("failed to listen on {protocol} {address}: {error}")]
     Other {
         /// The requested address.
         address: SocketAddr,
         /// "UDP" or "TCP".
         protocol: &'static str,
         /// The system error.
-        source: io::Error,
+        error: io::Error,
     },
 }
 
 impl BindError {
-    fn new(address: SocketAddr, protocol: &'static str, source: io::Error) -> Self {
-        match source.kind() {
+    fn new(address: SocketAddr, protocol: &'static str, error: io::Error) -> Self {
+        match error.kind() {
             ErrorKind::AddrInUse => Self::InUse { address, protocol },
             ErrorKind::PermissionDenied => Self::Permission { address, protocol },
             ErrorKind::AddrNotAvailable => Self::NotAvailable { address },
-            _ => Self::Other { address, protocol, source },
+            _ => Self::Other { address, protocol, error },
         }
     }
 }

@@ -190,6 +190,7 @@ pub struct Entry {
     /// The key of the written row.
     pub row: RowKey,
     /// The write's identity.
+    #[doc(hidden)]
     pub dot: Dot,
     /// The write's timestamp from the writer's hybrid logical clock, in microseconds since the Unix epoch. For
     /// `Cluster` rows, this timestamp and then the writer's ID decide which of two concurrent writes wins. For `Owner`
@@ -294,6 +295,11 @@ impl Entry {
     /// The owner of the row; `None` in a `Cluster` table.
     pub fn owner(&self) -> Option<NodeId> {
         (self.row.lifetime == Lifetime::Owner).then_some(self.row.owner)
+    }
+
+    /// The version that the row has after this write.
+    pub fn version(&self) -> Dot {
+        self.dot
     }
 
     /// Whether this write deletes its row.

@@ -7,7 +7,7 @@
 //! Run it with `cargo run -p netdb-embedded --example config_distribution`.
 
 use anyhow::{Context, Result, bail};
-use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb, Table, WriteError, WriteRefused};
+use netdb::{Config, EventKind, Farewell, Lifetime, Name, NetDb, RowError, Table};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
     // `create` fails if the setting exists, so that nothing is overwritten by mistake.
     here.create("log/level", "info").await?;
     match here.create("log/level", "debug").await {
-        Err(WriteError::Refused(WriteRefused::Exists)) => println!("log/level is set already"),
+        Err(RowError::Exists) => println!("log/level is set already"),
         other => println!("unexpected: {other:?}"),
     }
 

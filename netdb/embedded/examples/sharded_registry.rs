@@ -1,6 +1,6 @@
 //! A service registry whose replicas divide 64 shards among themselves and share feature flags.
 //!
-//! Run this in several terminals, each with its own name and port. Arguments set flags for the whole cluster.
+//! Run this in at least two terminals, each with its own name and port. Arguments set flags for the whole cluster.
 //!
 //! ```sh
 //! export SECRET=an-example-that-is-not-a-real-secret PEERS=127.0.0.1:7001,127.0.0.1:7002
@@ -33,7 +33,6 @@ async fn main() -> Result<()> {
 /// Registers this replica, and passes its shards to `assign` after every change, until the node stops.
 pub(crate) async fn serve(db: &NetDb, url: String, mut assign: impl FnMut(Vec<u8>)) -> Result<()> {
     let (shop, name) = (db.ensure_attached("shop").await?, db.name().as_str());
-    shop.wait_synced().await?;
     let table = shop.table("replicas", Lifetime::Owner)?.typed();
     table.upsert(name, &url).await?;
     let mut replicas = table.mirror().await?;

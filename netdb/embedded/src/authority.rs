@@ -28,7 +28,7 @@ use data_encoding::{BASE32_NOPAD_NOCASE, HEXLOWER_PERMISSIVE};
 use netdb_core::node::{EvictError, EvictionsInfo, Node};
 use netdb_gossip_core::{
     authority::{Authority, AuthorityId},
-    identity::{ClusterId, Name, NodeId},
+    identity::{ClusterId, NodeId},
     time::Now,
 };
 use zeroize::Zeroizing;
@@ -115,19 +115,6 @@ impl NetDb {
         self.call(|driver| driver.node.evictions()).await
     }
 
-    /// Returns all admitted nodes, with their names at the time of admission. Unlike
-    /// [`members`](Self::members), this includes nodes that never started.
-    #[doc(hidden)]
-    pub async fn admitted(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
-        self.call(|driver| driver.node.admitted()).await
-    }
-
-    /// Returns the members that `node` admitted.
-    #[doc(hidden)]
-    pub async fn let_in_by(&self, node: NodeId) -> Result<Vec<NodeId>, Stopped> {
-        self.call(move |driver| driver.node.let_in_by(node)).await
-    }
-
     /// Returns the status of the cluster's authority key.
     pub async fn authority(&self) -> Result<AuthorityInfo, AuthorityError> {
         let held = self.authority_key().await?.map(|key| key.id());
@@ -170,31 +157,6 @@ impl NetDb {
         let trusted =
             self.change(move |node, now| Ok::<_, EvictError>(obey(node, now, id))).await?;
         if trusted == id { Ok(()) } else { Err(AuthorityError::Exists(trusted)) }
-    }
-
-    /// Members that would ignore an eviction, since they don't [trust](Self::trust_authority) this node's authority.
-    #[doc(hidden)]
-    pub async fn not_obeying(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.call(|driver| driver.node.not_obeying()).await
-    }
-
-    /// Other members that report trusting an authority, in a cluster that was created without one.
-    #[doc(hidden)]
-    pub async fn obeying_any(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.call(|driver| driver.node.obeying_any()).await
-    }
-
-    /// The nodes that left and can still be evicted, with their names at the time of admission.
-    #[doc(hidden)]
-    pub async fn former_members(&self) -> Result<Vec<(NodeId, Name)>, Stopped> {
-        self.call(|driver| driver.node.former_members()).await
-    }
-
-    /// Whether two sides of a partition evicted different nodes. Joins are refused until a node with the
-    /// authority key has received both evictions and re-signed them, which happens automatically.
-    #[doc(hidden)]
-    pub async fn are_evictions_split(&self) -> Result<bool, Stopped> {
-        self.call(|driver| driver.node.are_evictions_split()).await
     }
 
     /// Exports the authority key, encrypted with `passphrase`, for [`NetDb::import_authority`] on another

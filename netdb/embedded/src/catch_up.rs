@@ -13,12 +13,15 @@ use netdb_gossip_core::{
     identity::{Name, NodeId},
     time::Wall,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{NetDb, Stopped, driver::Driver, health::is_live};
 
 /// The delay between comparisons.
 pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a new replica waits for its first peer, and how often it checks.
+const FIRST_PEER_TIMEOUT: Duration = Duration::from_mins(1);
+const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for one peer's response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,7 +43,7 @@ impl Hashes {
 impl NetDb {
     /// Waits until `count` other nodes are alive, and this node holds the rows that they held at the time of the call.
     ///
-    /// Attach your networks first, and call this before you write defaults. Unlike
+    /// Attach your networks first. Unlike
     /// [`wait_synced`](crate::Network::wait_synced), it doesn't return on a node that is alone, so it must not delay
     /// the start of the other replicas. Nodes that are still unreachable may hold further rows.
     ///
@@ -51,6 +54,27 @@ impl NetDb {
             sleep(CATCH_UP_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Declares this [replica](Self::open_replica) the first of a new cluster, so that [`attach`](Self::attach) doesn't
+    /// wait for a peer. Call it only if no replica has run before, for example when the operator passes a flag. Otherwise
+    /// this replica's defaults overwrite the cluster's values when the two meet.
+    pub async fn start_alone(&self) -> Result<(), Stopped> {
+        self.call(Driver::start_alone).await
+    }
+
+    /// Waits until a new replica holds a peer's rows. Returns false if that takes too long.
+    pub(crate) async fn meet_first_peer(&self) -> Result<bool, Stopped> {
+        let deadline = Instant::now() + FIRST_PEER_TIMEOUT;
+        let has_peer = |driver: &mut Driver| driver.networks().iter().any(|it| it.peers > 0);
+        while self.call(|driver| driver.is_new_replica()).await? {
+            // A transfer that has begun may take longer.
+            if Instant::now() >= deadline && !self.call(has_peer).await? {
+                return Ok(false);
+            }
+            sleep(FIRST_PEER_INTERVAL).await;
+        }
+        Ok(true)
     }
 
     /// Whether each network matches `count` peers, or all of its peers if fewer are attached. If so, a replica stops

@@ -4,8 +4,7 @@
 //! response. The handle is cheap to clone, takes no locks, and must not cache node state.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     panic::AssertUnwindSafe,
     path::PathBuf,
     sync::{Arc, atomic::AtomicU64},
@@ -21,7 +20,6 @@ use netdb_core::{
     },
     view::{Filter, Row},
 };
-use netdb_gossip::BindError;
 use netdb_gossip_core::{
     identity::{ClusterId, Identity, Name, NodeId},
     packet::LAST_VERSION,
@@ -35,7 +33,6 @@ use tokio::{
 
 use crate::{
     Settings,
-    address::detect_address,
     config::is_in_memory,
     config::{ConfigError, is_reachable},
     driver::{Command, Driver, MAX_WATCHES, Stop},
@@ -58,7 +55,13 @@ pub enum StopError {
     /// Some unacknowledged changes were not saved to disk. Peers that received these changes still store
     /// them.
     #[error("the latest changes could not be saved to disk before stopping: {0}")]
-    NotDurable(#[from] StorageError),
+    NotDurable(StorageError),
+}
+
+impl From<StorageError> for StopError {
+    fn from(error: StorageError) -> Self {
+        Self::NotDurable(error)
+    }
 }
 
 /// Why a change of the node's state did not succeed.
@@ -101,7 +104,7 @@ pub enum Never {}
 ///
 /// - **Start and stop:** [`open_replica`](Self::open_replica), [`open_or_init`](Self::open_or_init),
 ///   [`open_or_join`](Self::open_or_join), [`stop`](Self::stop), [`leave`](Self::leave)
-/// - **Use tables:** [`ensure_attached`](Self::ensure_attached), [`networks`](Self::networks), [`rows`](Self::rows),
+/// - **Use tables:** [`attach`](Self::attach), [`networks`](Self::networks), [`rows`](Self::rows),
 ///   [`watch`](Self::watch)
 /// - **Identify nodes:** [`id`](Self::id), [`name`](Self::name), [`members`](Self::members),
 ///   [`name_of`](Self::name_of), [`events`](Self::events)
@@ -148,13 +151,6 @@ impl NetDb {
     /// This node's ID.
     pub fn id(&self) -> NodeId {
         self.shared.id
-    }
-
-    /// Returns this node's secret keys, for applications that sign their own data. Prefix signed messages
-    /// with your own domain label. This crate's labels start with `netdb `.
-    #[doc(hidden)]
-    pub fn identity(&self) -> &Identity {
-        &self.shared.identity
     }
 
     /// This node's name.
@@ -220,52 +216,6 @@ impl NetDb {
         Ok(self.call(move |driver| driver.advertise(address)).await?)
     }
 
-    /// Undoes [`NetDb::advertise`]: advertises the source address of packets to `peers`, or else that of the default route,
-    /// and detects its changes from now on.
-    #[doc(hidden)]
-    pub async fn advertise_towards(&self, peers: Vec<SocketAddr>) -> Result<(), AdvertiseError> {
-        let local = self.local_addr();
-        let address = detect_address(local, &peers)?;
-        Ok(self.call(move |driver| driver.advertise_detected(address, local)).await?)
-    }
-
-    /// If this node listens on one address, makes it also listen at `address`, and send from there to the subnet of
-    /// `address`. The host need not have that address yet.
-    #[doc(hidden)]
-    pub async fn listen_in_subnet(
-        &self,
-        address: Ipv4Addr,
-        prefix_len: u8,
-    ) -> Result<Result<(), BindError>, Stopped> {
-        self.call(move |driver| driver.transport.listen_in_subnet(address, prefix_len)).await
-    }
-
-    /// Sends an announcement of this node to the address `at`, in search of a member that is reachable there although
-    /// it advertises a different address. A response restores contact with that member.
-    #[doc(hidden)]
-    pub async fn search(&self, at: SocketAddr) -> Result<(), Stopped> {
-        self.call(move |driver| {
-            let now = driver.now();
-            driver.node.search(now, at);
-        })
-        .await
-    }
-
-    /// Like [`NetDb::search`], but also sends the row of `table` in the cluster network whose key is this node's ID.
-    #[doc(hidden)]
-    pub async fn search_with_row(
-        &self,
-        at: SocketAddr,
-        table: &'static str,
-    ) -> Result<(), Stopped> {
-        self.call(move |driver| {
-            let now = driver.now();
-            driver.node.search(now, at);
-            driver.node.present_row(now, at, table);
-        })
-        .await
-    }
-
     /// Advertises up to three additional addresses, for example in a private network. There are none by
     /// default. Peers use the first additional address that responds, and fall back to the main advertised
     /// address.
@@ -278,47 +228,6 @@ impl NetDb {
             driver.node.set_further_addresses(now, further);
         };
         Ok(self.call(advertise).await?)
-    }
-
-    /// Returns the destination address in use for each member that is not reached at its main advertised
-    /// address.
-    #[doc(hidden)]
-    pub async fn routes(&self) -> Result<BTreeMap<NodeId, SocketAddr>, Stopped> {
-        let routes = |driver: &mut Driver| {
-            let gossip = driver.node.gossip();
-            let others = gossip.members().filter_map(|(member, _)| {
-                let route = gossip.route(member.id)?;
-                (route != member.addr).then_some((member.id, route))
-            });
-            others.collect()
-        };
-        self.call(routes).await
-    }
-
-    /// Returns the source address of the last packet from `node`, which may differ from its advertised
-    /// address.
-    #[doc(hidden)]
-    pub async fn source_of(&self, node: NodeId) -> Result<Option<SocketAddr>, Stopped> {
-        self.call(move |driver| driver.node.gossip().source(node)).await
-    }
-
-    /// Reports whether another running node has this node's keys, which happens when the state directory is
-    /// copied.
-    ///
-    /// Returns the other node's address, and whether this node has fenced itself off from the cluster as a
-    /// result.
-    #[doc(hidden)]
-    pub async fn duplicate(&self) -> Result<Option<(SocketAddr, bool)>, Stopped> {
-        self.call(|driver| driver.node.duplicate()).await
-    }
-
-    /// Returns the members that rejected this node's last attempt to open a stream.
-    ///
-    /// All members reject an evicted node. A member also rejects streams while it is stopping, or before it
-    /// learns that this node has joined.
-    #[doc(hidden)]
-    pub async fn refused_by(&self) -> Result<BTreeSet<NodeId>, Stopped> {
-        self.call(|driver| driver.transport.refused_by()).await
     }
 
     /// Counters since the node was opened.
@@ -339,19 +248,6 @@ impl NetDb {
         self.call(|driver| driver.node.keys()).await
     }
 
-    /// Returns the live nodes that did not adopt the newest key in time. The rotation continues without them.
-    #[doc(hidden)]
-    pub async fn stragglers(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.call(|driver| driver.node.stragglers(driver.now())).await
-    }
-
-    /// Members that have sent this node a forged row within the last day. Nodes forward only verified rows,
-    /// so the sender of a forged row is the forger.
-    #[doc(hidden)]
-    pub async fn forgers(&self) -> Result<Vec<NodeId>, Stopped> {
-        self.call(|driver| driver.node.forgers(driver.now())).await
-    }
-
     /// Starts a rotation of the cluster key. [`NetDb::keys`] shows its progress.
     pub async fn rotate_keys(&self) -> Result<(), ChangeError<RotateError>> {
         self.change(netdb_core::node::Node::rotate).await
@@ -360,19 +256,6 @@ impl NetDb {
     /// Returns the cluster's protocol version, and the members that block an upgrade.
     pub async fn versions(&self) -> Result<VersionsInfo, Stopped> {
         self.call(|driver| driver.node.versions(driver.now())).await
-    }
-
-    /// The members and former members, and whether this node is in the majority.
-    #[doc(hidden)]
-    pub async fn roster(&self) -> Result<crate::Roster, Stopped> {
-        self.call(|driver| driver.node.roster(driver.now())).await
-    }
-
-    /// Declares these nodes permanently lost. While they are down, they are treated as if they had left the cluster.
-    /// Call this on every node.
-    #[doc(hidden)]
-    pub async fn set_lost(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
-        self.call(move |driver| driver.set_lost(nodes)).await
     }
 
     /// Moves the cluster to the highest protocol version that all live nodes support. This also happens
@@ -424,12 +307,8 @@ impl NetDb {
         events.map(Watch::new).ok_or(WatchError::TooMany(MAX_WATCHES))
     }
 
-    /// Drains the pending events of `watches`, which must belong to this node, and returns them grouped by
-    /// watch. Afterwards the caller has seen every write that was acknowledged before the call.
-    ///
-    /// This method is not cancel-safe: events are lost if the future is dropped.
-    #[doc(hidden)]
-    pub async fn catch_up(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
+    #[cfg(any(feature = "json", feature = "unstable"))]
+    pub(crate) async fn drain(&self, watches: &mut [Watch]) -> Result<Vec<crate::Event>, Stopped> {
         let ids: Vec<_> = watches.iter().map(|watch| watch.id).collect();
         let pending =
             move |driver: &mut Driver| ids.into_iter().map(|id| driver.drain_watch(id)).collect();

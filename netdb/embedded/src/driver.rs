@@ -10,6 +10,7 @@ mod address;
 mod backlog;
 mod bulk;
 mod command;
+mod condition;
 mod expiry;
 mod finish;
 mod incoming;
@@ -34,9 +35,11 @@ use tokio::{
 pub(crate) use self::acks::MAX_COMMIT_WAITERS;
 pub(crate) use self::backlog::WriterId;
 pub(crate) use self::command::{COMMAND_QUEUE_CAPACITY, Command, Stop};
+pub(crate) use self::condition::Condition;
+#[cfg(feature = "unstable")]
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
 pub(crate) use self::replica::ReplicaState;
-pub(crate) use self::requests::{Precondition, WriteRequest};
+pub(crate) use self::requests::WriteRequest;
 pub(crate) use self::topics::IncomingRequest;
 use self::{
     acks::CommitWaiters,
@@ -50,7 +53,6 @@ use self::{
 };
 pub use self::{
     replica::PeerError,
-    requests::WriteError,
     synced::SyncError,
     topics::{AskError, MAX_TOPICS, ServeError},
     watches::MAX_WATCHES,
@@ -60,7 +62,6 @@ use crate::{
     clock::Clock,
     delay::{Delayed, Delays},
     disk::{Disk, TransactionOutcome},
-    joiners::JoinerQuestion,
     state_dir::StateLock,
 };
 
@@ -95,7 +96,8 @@ pub(crate) struct Driver {
     pub(crate) disk: Disk,
     pub(crate) events: broadcast::Sender<Delayed<NodeEvent>>,
     /// Queue to the application's handler for requests from joining nodes.
-    pub(crate) joiners: Option<mpsc::Sender<JoinerQuestion>>,
+    #[cfg(feature = "unstable")]
+    pub(crate) joiners: Option<mpsc::Sender<crate::JoinerQuestion>>,
     /// The authority key, which signs evictions. It is kept here because a node without a state directory can't read it
     /// from a file.
     pub(crate) authority: Option<Authority>,
@@ -156,6 +158,7 @@ impl Driver {
             disk,
             events,
             delays,
+            #[cfg(feature = "unstable")]
             joiners: None,
             authority,
             replica,

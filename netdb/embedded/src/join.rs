@@ -18,7 +18,6 @@ use crate::{
     db::NetDb,
     entropy, identity_file,
     init::{StateError, is_member, store},
-    joiners,
     state_dir::{StateDir, StateDirError},
     storage::StorageError,
 };
@@ -138,45 +137,7 @@ impl NetDb {
         token: &str,
         peers: &[SocketAddr],
     ) -> Result<Joined, JoinError> {
-        Self::join_prepared(config, token, peers, None, |_| Ok(())).await.map(|(joined, _)| joined)
-    }
-
-    /// Returns the cluster that issued a join token, even if the token has expired or has been replaced.
-    #[doc(hidden)]
-    pub fn cluster_of_token(token: &str) -> Result<ClusterId, ParseTokenError> {
-        Ok(token.trim().parse::<Token>()?.cluster())
-    }
-
-    /// Like [`NetDb::join`], for a reinstalled host that replaces its former node `old`, given by name, ID or
-    /// ID prefix. Also returns the old node's ID. If there is no such member, nothing is written.
-    #[doc(hidden)]
-    pub async fn join_replacing(
-        config: &Config,
-        token: &str,
-        peers: &[SocketAddr],
-        old: &str,
-    ) -> Result<(Joined, NodeId), JoinError> {
-        let joined = Self::join_prepared(config, token, peers, Some(old), |_| Ok(())).await;
-        let (joined, replaced) = joined?;
-        // A successful join with `old` set always returns the replaced node.
-        replaced.map(|replaced| (joined, replaced)).ok_or_else(|| JoinRejected.into())
-    }
-
-    /// Like [`NetDb::join`], for an application that keeps its own files in the state directory. If `old` is
-    /// given, the new node replaces that node.
-    ///
-    /// `prepare` receives the old node's ID and writes the files. It runs after the cluster has admitted this
-    /// node, and before the cluster state is written. After a crash, either the membership and the files both
-    /// exist, or the join can be repeated.
-    #[doc(hidden)]
-    pub async fn join_prepared(
-        config: &Config,
-        token: &str,
-        peers: &[SocketAddr],
-        old: Option<&str>,
-        prepare: impl FnOnce(Option<NodeId>) -> io::Result<()> + Send + 'static,
-    ) -> Result<(Joined, Option<NodeId>), JoinError> {
-        Joiner::new(config, token).await?.join(peers, old, prepare).await
+        Ok(Joiner::new(config, token).await?.join(peers, None, |_| Ok(())).await?.0)
     }
 }
 
@@ -203,22 +164,25 @@ impl Joiner {
     }
 
     /// The secret keys with which the node will join.
+    #[cfg(feature = "unstable")]
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
     /// The ID of the cluster that issued the join token.
+    #[cfg(feature = "unstable")]
     pub fn cluster(&self) -> ClusterId {
         self.token.cluster()
     }
 
     /// Sends a request to the application that [serves joiners](NetDb::serve_joiners) on `peer`, without
     /// joining. Returns `None` if the peer has no handler.
+    #[cfg(feature = "unstable")]
     pub async fn ask(&self, peer: SocketAddr, body: &[u8]) -> Result<Option<Vec<u8>>, JoinError> {
         request_from_application(&self.token, &self.identity, peer, body).await
     }
 
-    /// Joins, as [`NetDb::join_prepared`] does.
+    /// Joins, as `NetDb::join_prepared` does.
     pub async fn join(
         self,
         peers: &[SocketAddr],
@@ -265,13 +229,14 @@ pub(crate) fn adopt(token: &Token, welcome: &[u8]) -> Result<Adopted, JoinReject
 }
 
 /// Sends a request to a member's application. Returns `None` if the member has no handler for joiners.
+#[cfg(feature = "unstable")]
 pub(crate) async fn request_from_application(
     token: &Token,
     identity: &Identity,
     peer: SocketAddr,
     body: &[u8],
 ) -> Result<Option<Vec<u8>>, JoinError> {
-    match ask(token, identity, &[peer], || joiners::question(body)).await {
+    match ask(token, identity, &[peer], || crate::joiners::question(body)).await {
         Ok(answer) => Ok(Some(answer)),
         Err(JoinError::NotAdmitted(attempts)) if attempts.0.iter().any(is_refused) => Ok(None),
         Err(error) => Err(error),
@@ -316,6 +281,7 @@ async fn find_predecessor(
     Ok(Node::predecessor_answer(&answer)??)
 }
 
+#[cfg(feature = "unstable")]
 fn is_refused((_, error): &(SocketAddr, netdb_gossip::JoinError)) -> bool {
     matches!(error, netdb_gossip::JoinError::Refused(_))
 }

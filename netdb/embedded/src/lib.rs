@@ -8,7 +8,7 @@
 //! | Type | Created by | Use it to |
 //! | --- | --- | --- |
 //! | [`NetDb`] | [`NetDb::open_replica`] | start and stop a node, `wait_for_peers`, and check its `health` |
-//! | [`Network`] | [`NetDb::ensure_attached`] | choose which tables the node replicates |
+//! | [`Network`] | [`NetDb::attach`] | choose which tables the node replicates |
 //! | [`Table`] | [`Network::table`] | read and write rows as bytes |
 //! | [`Watch`] | [`Table::watch`] | receive changes as a stream |
 #![cfg_attr(
@@ -48,8 +48,10 @@
 //!
 //! - When a write returns, it is in the writer's own view and on its way to the others. An acknowledged
 //!   [`Lifetime::Cluster`] write survives `kill -9` and power loss, unless the node runs [in memory](Config::IN_MEMORY).
-//! - [`Table::create`] and [`Table::compare_and_set`] check the local view only. If two nodes write the same
-//!   key concurrently, both succeed, and all nodes end up with the same value.
+//! - [`Table::create`] and [`Table::compare_and_set`] see the rows that [`Table::get`] returns, which are those of the local
+//!   view. If two nodes write the same key before either row has reached the other node, both succeed, and
+//!   [`Table::get_one`] ends up with the same row on all nodes. That window is the time that a row takes to spread: at
+//!   most 10 ms in 1,000 simulated clusters of three nodes with delays of 1 to 5 ms, and longer after a lost packet.
 //! - The deletion of a `Cluster` row wins over every earlier write, even one that a member made while it was cut off.
 //!   Such a write brings the row back only if its member was declared lost before it returned, if only nodes of release
 //!   0.4 or earlier have the deletion, or if a limit is reached. A node keeps a deletion for absent members for 90
@@ -57,10 +59,10 @@
 //!   when one of these limits is reached. For a member that was declared dead (after three days by default), a node
 //!   keeps half as many deletions, and reports nothing.
 //! - A [`Watch`] reports each row's changes in order and never twice. A slow watcher never blocks the node:
-//!   it gets the latest state instead of every step.
+//!   it gets the latest state instead of every step. A write of the same value causes no event.
 //! - There is no order between rows, even from one writer: a small row can overtake a large row that was written
 //!   earlier. Put values that must change together into one row.
-//! - [`Network::wait_synced`] returns when this node has caught up with a peer, or has no peers. It also returns while
+//! - [`NetDb::attach`] returns when this node has caught up with a peer, or has no running peers. It also returns while
 //!   the peers keep writing.
 //! - Nothing blocks: handles are cheap to clone, talk to one task over bounded channels, and hold no
 //!   lock. If the disk is full or fails, writes that need it return an error, everything else goes on,
@@ -101,6 +103,7 @@ mod config;
 mod db;
 mod delay;
 pub mod diagnostics;
+#[cfg(feature = "unstable")]
 mod diff;
 mod disk;
 mod driver;
@@ -111,10 +114,13 @@ mod health;
 mod identity_file;
 mod info;
 mod init;
+#[cfg(feature = "unstable")]
 mod insides;
 mod ip_version;
+#[cfg_attr(not(feature = "unstable"), expect(unreachable_pub, reason = "that feature exports it"))]
 mod join;
 mod joiners;
+#[cfg_attr(not(feature = "unstable"), expect(unreachable_pub, reason = "that feature exports it"))]
 mod lookup;
 #[cfg(feature = "json")]
 mod mirror;
@@ -122,10 +128,12 @@ mod network;
 mod open;
 mod open_or_join;
 mod predecessor;
+#[cfg(feature = "unstable")]
 mod rejoin;
 mod replica;
 mod reply;
 mod requests;
+mod row_error;
 mod state_dir;
 mod storage;
 mod table;
@@ -133,17 +141,19 @@ mod table;
 pub mod testing;
 #[cfg(feature = "json")]
 mod typed;
+#[cfg(feature = "unstable")]
+mod unstable;
 mod watch;
 
 pub use netdb_core::{
     config::{Config as Settings, InvalidConfig},
-    entry::{Dot, Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
+    entry::{Dot, Entry, KeyBytes, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
     node::{
         AttachError as AttachRefused, CLUSTER_NETWORK, EvictError, EvictionsInfo, Farewell,
         JoinRejected, KeyInfo, KeysInfo, MAX_NETWORKS, MAX_REQUEST, MAX_REQUESTS, MAX_REQUESTS_TO,
         MemberInfo, MemberState, NetworkInfo, NodeEvent, NodeInfo, Operation, REQUEST_TIMEOUT,
         Receipt, RequestError, RequestFailure, RotateError, RotationStep, StartError, TokenInfo,
-        UpgradeError, VersionsInfo, WriteError as WriteRefused,
+        UpgradeError, VersionsInfo,
     },
     view::{DeleteReason, Event, EventKind, Filter, OwnerState, Row},
 };
@@ -168,7 +178,7 @@ pub use crate::{
         AdvertiseError, ChangeError, KnownNetworks, MAX_PAGE, NetDb, NetworkRow, Never, StopError,
     },
     disk::{StorageState, StorageStats},
-    driver::{AskError, MAX_TOPICS, MAX_WATCHES, PeerError, ServeError, SyncError, WriteError},
+    driver::{AskError, MAX_TOPICS, MAX_WATCHES, PeerError, ServeError, SyncError},
     events::{Events, EventsError},
     health::HealthProblem,
     info::{Info, Queues, Stats},
@@ -180,28 +190,25 @@ pub use crate::{
     replica::ReplicaError,
     reply::Stopped,
     requests::{MAX_UNTAKEN, Request, Requests},
+    row_error::RowError,
     state_dir::StateDirError,
     storage::StorageError,
-    table::{RowError, Table, TtlError},
+    table::{Table, TtlError},
     watch::{Watch, WatchError},
 };
 
-// Applications don't need these items. Hidden items are still public API, and the `api` lane checks them.
+#[cfg(feature = "unstable")]
 #[doc(hidden)]
 pub use {
     crate::{
-        diagnostics::*,
         diff::DiffError,
         insides::{Insides, Queue},
         join::Joiner,
-        joiners::{JoinerQuestion, JoinerQuestions},
+        joiners::queue::{JoinerQuestion, JoinerQuestions},
         lookup::lookup_host,
         rejoin::{RejoinError, Rejoiner},
     },
-    netdb_core::{
-        entry::{KeyBytes, Writer},
-        node::{NoPredecessor, Roster, RosterEntry, TOKEN_LASTS, UPGRADE_SETTLE, WatchId},
-    },
+    netdb_core::node::{NoPredecessor, Roster, RosterEntry, TOKEN_LASTS, UPGRADE_SETTLE, WatchId},
     netdb_gossip_core::{
         address::may_name,
         identity::{Identity, PublicIdentity},

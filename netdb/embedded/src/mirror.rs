@@ -27,7 +27,7 @@ use crate::{
 /// ```
 /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
 /// # let config = netdb::Config::local(netdb::Config::IN_MEMORY, netdb::Name::new("a")?);
-/// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+/// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
 /// let table = network.table("workers", netdb::Lifetime::Owner)?.typed::<u16>();
 /// let workers = table.mirror().await?;
 /// table.upsert("worker-1", &8080).await?;
@@ -60,8 +60,7 @@ pub struct Mirror<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> TypedTable<T> {
-    /// Returns a [`Mirror`] that contains the rows which this node has now, and follows all later changes. To start
-    /// with the peers' rows, call [`Network::wait_synced`](crate::Network::wait_synced) first.
+    /// Returns a [`Mirror`] that contains the rows which this node has now, and follows all later changes.
     pub async fn mirror(&self) -> Result<Mirror<T>, WatchError>
     where
         T: Clone + Send + Sync + 'static,
@@ -106,7 +105,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Mirror<T> {
     /// ```
     /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
     /// # let config = netdb::Config::local(netdb::Config::IN_MEMORY, netdb::Name::new("a")?);
-    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("chat").await?;
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("chat").await?;
     /// let table = network.table("unread", netdb::Lifetime::Owner)?.typed::<u32>();
     /// table.upsert("lobby/ada", &2).await?;
     /// table.upsert("lobby/ben", &0).await?;
@@ -155,8 +154,8 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Mirror<T> {
     /// and gets the same work after a restart. When a row appears or disappears, only that row's share moves.
     ///
     /// **This is not a lock. During a partition, two nodes can both own a key**, because each side divides all keys
-    /// among the rows that it sees. The same happens while a change spreads, on a replica that hasn't reached its peers
-    /// yet, and if two workers use one name. Use it only for work that is safe to do twice.
+    /// among the rows that it sees. The same happens while a change spreads, and if two workers use one
+    /// name. Use it only for work that is safe to do twice.
     ///
     /// The result depends only on `key` and the UTF-8 row keys, and is the same in all releases and on all platforms.
     /// Rows with undecodable values count too, so old and new programs agree during an upgrade. Each call hashes every

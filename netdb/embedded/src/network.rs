@@ -1,6 +1,8 @@
 //! [`Network`], the handle to a replication scope that the node is attached to, and the entry point to its
 //! tables.
 
+use std::collections::BTreeMap;
+
 use netdb_core::{
     entry::Lifetime,
     node::{AttachError as Refused, CLUSTER_NETWORK, NetworkInfo},
@@ -21,16 +23,30 @@ use crate::{
 pub enum AttachError {
     /// The name is not valid for a network; nothing changed.
     #[error("invalid network name: {0}")]
-    Name(#[from] NameError),
+    Name(NameError),
     /// The node rejected the operation. Nothing changed.
     #[error(transparent)]
     Refused(#[from] Refused),
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
+    /// A new replica has reached none of its peers within a minute. The value has the reason for each entry of its peer
+    /// list. The node stays attached, and goes on looking for its peers.
+    #[error(
+        "this new replica has not reached any of its peers, which may hold rows; start another replica, or call \
+         `NetDb::start_alone` if this is the first{}",
+        .0.iter().map(|(peer, why)| format!("; {peer}: {why}")).collect::<Vec<_>>().concat()
+    )]
+    NoPeer(BTreeMap<String, String>),
     /// The node has stopped. Nothing changed.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+}
+
+impl From<NameError> for AttachError {
+    fn from(error: NameError) -> Self {
+        Self::Name(error)
+    }
 }
 
 impl From<ChangeError<Refused>> for AttachError {
@@ -51,28 +67,48 @@ pub struct Network {
 }
 
 impl NetDb {
-    /// Attaches to a network and starts replicating its tables. Fails if the node is attached already, even
-    /// from an earlier run: attachments survive restarts.
+    /// Attaches to a network unless the node is attached already, and waits until it has the network's rows. You can
+    /// therefore act on the first read.
+    ///
+    /// | The node | This call |
+    /// | --- | --- |
+    /// | reaches a peer | returns when it has [caught up](Network::wait_synced) |
+    /// | has met its peers before, and all are off | returns after a few seconds, with the stored rows |
+    /// | is a new [replica](Self::open_replica), and reaches no peer | fails after a minute with [`AttachError::NoPeer`] |
+    ///
+    /// Attachments survive restarts. This method is cancel-safe.
     pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
-        let name = Name::new(network)?;
-        let wanted = name.clone();
-        self.change(move |node, now| node.attach(now, &wanted)).await?;
-        Ok(Network::new(self.clone(), name))
+        self.attach_unsynced(network).await?.synced().await
     }
 
-    /// Returns the handle of a network, and attaches to the network first if necessary. Use this if you don't care
-    /// whether the node was attached before.
+    /// The same as [`attach`](Self::attach).
     pub async fn ensure_attached(&self, network: &str) -> Result<Network, AttachError> {
-        match self.attach(network).await {
-            Err(AttachError::Refused(Refused::Attached(name))) => {
+        self.attach(network).await
+    }
+
+    /// Like [`attach`](Self::attach), but doesn't wait for the rows. Until [`Network::wait_synced`] returns, reads and
+    /// conditions may miss rows that the peers have.
+    pub async fn attach_unsynced(&self, network: &str) -> Result<Network, AttachError> {
+        let name = Name::new(network)?;
+        let wanted = name.clone();
+        match self.change(move |node, now| node.attach(now, &wanted)).await {
+            Ok(()) | Err(ChangeError::Refused(Refused::Attached(_))) => {
                 Ok(Network::new(self.clone(), name))
             }
-            other => other,
+            Err(error) => Err(error.into()),
         }
     }
 
-    /// The handle of a network, if this node is attached to it.
-    pub async fn network(&self, network: &str) -> Result<Option<Network>, Stopped> {
+    /// The handle of a network, if this node is attached to it. Waits for its rows as [`attach`](Self::attach) does.
+    pub async fn network(&self, network: &str) -> Result<Option<Network>, AttachError> {
+        match self.network_unsynced(network).await? {
+            Some(network) => network.synced().await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`network`](Self::network), but doesn't wait for the rows.
+    pub async fn network_unsynced(&self, network: &str) -> Result<Option<Network>, Stopped> {
         let Ok(name) = Name::new(network) else { return Ok(None) };
         let wanted = name.clone();
         let attached = self.call(move |driver| driver.is_attached(&wanted)).await?;
@@ -83,6 +119,17 @@ impl NetDb {
 impl Network {
     fn new(db: NetDb, name: Name) -> Self {
         Self { db, name }
+    }
+
+    async fn synced(self) -> Result<Self, AttachError> {
+        if !self.db.meet_first_peer().await? {
+            return Err(AttachError::NoPeer(self.db.unreached_peers().await?));
+        }
+        match self.wait_synced().await {
+            Ok(()) => Ok(self),
+            Err(SyncError::NotAttached(name)) => Err(Refused::NotAttached(name).into()),
+            Err(SyncError::Stopped(stopped)) => Err(stopped.into()),
+        }
     }
 
     /// The network's name.
@@ -124,7 +171,7 @@ impl Network {
 
     /// Waits until this node has caught up since it started or attached, or finds that it has no peers. It then holds
     /// the rows that a peer held at that time, or newer versions, and no row that the peer had deleted. Later writes may
-    /// still be in transit. Before that the tables can be used, but rows may be missing.
+    /// still be in transit. [`NetDb::attach`] includes this wait.
     ///
     /// This method has no timeout. If it doesn't return, [`NetDb::health`] gives the reason.
     pub async fn wait_synced(&self) -> Result<(), SyncError> {

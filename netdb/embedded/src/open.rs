@@ -7,7 +7,7 @@ use std::{net::SocketAddr, panic::AssertUnwindSafe};
 use netdb_core::node::{DiskOp, Node, Output, Setup, StartError, stored_peers};
 use netdb_gossip::{BindError, Inbox, Incoming, Limits, Transport};
 use netdb_gossip_core::authority::Authority;
-use netdb_gossip_core::identity::{ClusterId, Identity, NodeId};
+use netdb_gossip_core::identity::{ClusterId, Identity};
 use rand::CryptoRng;
 use tokio::{
     runtime::Handle,
@@ -79,7 +79,7 @@ pub(crate) struct State {
     contents: Contents,
     authority: Option<Authority>,
     /// Whether the node starts on standby.
-    is_held: bool,
+    pub(crate) is_held: bool,
 }
 
 impl State {
@@ -113,34 +113,12 @@ impl State {
 }
 
 impl NetDb {
-    /// Reads the node ID from a state directory without starting the node.
-    #[doc(hidden)]
-    pub fn stored_id(state_dir: &std::path::Path) -> Result<Option<NodeId>, StateDirError> {
-        let Some(dir) = StateDir::find(state_dir)? else { return Ok(None) };
-        Ok(identity_file::load(&dir)?.map(|identity| identity.node_id()))
-    }
-
     /// Starts the node from its state directory. Must be called within a tokio runtime, on which the
     /// node then runs.
     pub async fn open(config: Config) -> Result<Self, OpenError> {
         config.validate()?;
         let state = load_state(&config.state_dir).await?;
         Self::start(config, state, None, Vec::new()).await
-    }
-
-    /// Like [`NetDb::open`], for a state directory that may be a copy. The node serves its local replica, but sends and
-    /// accepts nothing until [`NetDb::end_hold`] is called.
-    #[doc(hidden)]
-    pub async fn open_held(config: Config) -> Result<Self, OpenError> {
-        config.validate()?;
-        let state = State { is_held: true, ..load_state(&config.state_dir).await? };
-        Self::start(config, state, None, Vec::new()).await
-    }
-
-    /// Lets a node from [`NetDb::open_held`] take part in the cluster.
-    #[doc(hidden)]
-    pub async fn end_hold(&self) -> Result<(), crate::Stopped> {
-        self.call(|driver| driver.node.end_hold(driver.now())).await
     }
 
     /// Starts the node from `state`. The routes to `peers` and to the stored peers determine its address.

@@ -6,7 +6,6 @@ use tokio::sync::mpsc;
 use crate::{
     db::NetDb,
     driver::{AskError, IncomingRequest, ServeError},
-    joiners::JoinerQuestions,
     reply::Stopped,
 };
 
@@ -105,16 +104,5 @@ impl NetDb {
         let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
         self.call(move |driver| driver.serve(topic, sender)).await??;
         Ok(Requests { db: self.clone(), queue })
-    }
-}
-
-impl NetDb {
-    /// Starts receiving the requests that joining nodes send with [`Joiner::ask`](crate::Joiner::ask).
-    /// Replaces any previous receiver.
-    #[doc(hidden)]
-    pub async fn serve_joiners(&self) -> Result<JoinerQuestions, Stopped> {
-        let (sender, queue) = mpsc::channel(MAX_UNTAKEN);
-        self.call(move |driver| driver.joiners = Some(sender)).await?;
-        Ok(JoinerQuestions(queue))
     }
 }

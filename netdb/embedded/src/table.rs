@@ -7,35 +7,21 @@ use std::{
 
 use netdb_core::{
     entry::{Dot, Lifetime},
-    node::{Operation, Receipt, Write, WriteError as Refused},
+    node::{Operation, Receipt, Write},
     view::{Filter, Row},
 };
 use netdb_gossip_core::identity::Name;
 
 use crate::{
     db::NetDb,
-    driver::{Precondition, WriteError, WriteRequest, WriterId},
+    driver::{Condition, WriteRequest, WriterId},
     reply::Stopped,
+    row_error::RowError,
     watch::{Watch, WatchError},
 };
 
 /// Page size for [`Table::get`]. A key has one row per owner, and most keys fit in one page.
 const GET_PAGE_SIZE: usize = 64;
-
-/// Why a conditional or typed write was not acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RowError {
-    /// The row doesn't have the version that a conditional write expected. Nothing changed.
-    #[error("the row was written or deleted after it was read; read it again and retry")]
-    Conflict,
-    /// The value of a typed write can't be encoded, or readers couldn't decode it. Nothing changed.
-    #[error("the value can't be stored as JSON: {0}; change the value or how it is serialised")]
-    Encode(String),
-    /// The write failed for a reason that applies to any write.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
 
 /// An error from [`Table::with_ttl`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +36,9 @@ pub enum TtlError {
 }
 
 /// A named map from keys to values in one network.
+///
+/// Reads and the conditions of writes see the same rows. In an `Owner` table, that includes the rows of other nodes,
+/// unless the handle comes from [`own`](Self::own).
 ///
 /// Writes wait while the links to peers are congested. Waiting writes are scheduled round-robin across
 /// `Table` handles, where clones count as one handle. Use separate handles for urgent writes and bulk loads.
@@ -74,12 +63,14 @@ pub struct Table {
     lifetime: Lifetime,
     writer: WriterId,
     ttl: Option<Duration>,
+    /// Whether the handle ignores other nodes' rows.
+    is_own: bool,
 }
 
 impl Table {
     pub(crate) fn new(db: NetDb, network: Name, name: Name, lifetime: Lifetime) -> Self {
         let writer = db.shared.writers.fetch_add(1, Ordering::Relaxed);
-        Self { db, network, name, lifetime, writer, ttl: None }
+        Self { db, network, name, lifetime, writer, ttl: None, is_own: false }
     }
 
     /// The table's name.
@@ -98,7 +89,7 @@ impl Table {
     /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
     /// # let dir = tempfile::tempdir()?;
     /// # let config = netdb::Config::local(dir.path().join("a"), netdb::Name::new("a")?);
-    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
     /// # use std::time::Duration;
     /// let sessions = network.table("sessions", netdb::Lifetime::Owner)?;
     /// let expiring = sessions.with_ttl(Duration::from_secs(30))?;
@@ -126,37 +117,57 @@ impl Table {
         }
     }
 
-    /// Creates a row. For a `Cluster` table this only guarantees that the row did not exist in the
-    /// local view: if two nodes create it at the same moment, both succeed, and the later stamp wins.
+    /// Returns a clone of this handle that sees only this node's rows of an `Owner` table, in reads, watches and
+    /// conditions. Use it if several nodes write one key on purpose. In a `Cluster` table, it changes nothing.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
+    /// # let config = netdb::Config::local(netdb::Config::IN_MEMORY, netdb::Name::new("a")?);
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
+    /// let backends = network.table("backends", netdb::Lifetime::Owner)?;
+    /// // This succeeds even if other nodes offer `web` too.
+    /// backends.own().create("web", "10.0.0.1").await?;
+    /// assert!(backends.own().get_one("web").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn own(&self) -> Self {
+        Self { is_own: self.lifetime == Lifetime::Owner, ..self.clone() }
+    }
+
+    /// Creates a row, unless [`get`](Self::get) returns one. That checks only this node's copy, so two nodes that create
+    /// a key at the same moment both succeed. The later stamp then wins in a `Cluster` table, and an `Owner` table has
+    /// both rows. An `Owner` row from this node's own earlier run is replaced, so that a restarted program can
+    /// register again.
     ///
     /// A [cancelled](Self#cancelling-a-write) call may have been applied.
     pub async fn create(
         &self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-    ) -> Result<Receipt, WriteError> {
+    ) -> Result<Receipt, RowError> {
         self.write(Operation::Create, key, value).await
     }
 
-    /// Updates an existing row.
+    /// Updates an existing row. Another node's `Owner` row gives [`RowError::OtherOwner`].
     ///
     /// A [cancelled](Self#cancelling-a-write) call may have been applied.
     pub async fn update(
         &self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-    ) -> Result<Receipt, WriteError> {
+    ) -> Result<Receipt, RowError> {
         self.write(Operation::Update, key, value).await
     }
 
-    /// Creates or updates a row.
+    /// Creates or updates a row, without any condition. In an `Owner` table, other nodes keep their rows of the key.
     ///
     /// A [cancelled](Self#cancelling-a-write) call may have been applied.
     pub async fn upsert(
         &self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-    ) -> Result<Receipt, WriteError> {
+    ) -> Result<Receipt, RowError> {
         self.write(Operation::Upsert, key, value).await
     }
 
@@ -169,7 +180,7 @@ impl Table {
     /// [`max_tombstones`](crate::Settings::max_tombstones) limits the number.
     ///
     /// A [cancelled](Self#cancelling-a-write) call may have been applied.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, WriteError> {
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, RowError> {
         self.write(Operation::Delete, key, []).await
     }
 
@@ -178,7 +189,7 @@ impl Table {
     /// ```
     /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
     /// # let config = netdb::Config::local(netdb::Config::IN_MEMORY, netdb::Name::new("a")?);
-    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
     /// let sessions = network.table("sessions", netdb::Lifetime::Owner)?;
     /// sessions.upsert("ada", "online").await?;
     /// assert!(sessions.delete_if_present("ada").await?.is_some());
@@ -187,27 +198,27 @@ impl Table {
     /// ```
     ///
     /// `None` means that nothing was written, so a peer's write that hasn't reached this node yet still takes effect.
-    /// In an `Owner` table, only this node's own row is deleted.
+    /// If only other nodes have the key in an `Owner` table, the result is [`RowError::OtherOwner`].
     ///
     /// A [cancelled](Self#cancelling-a-write) call may have been applied.
     pub async fn delete_if_present(
         &self,
         key: impl AsRef<[u8]>,
-    ) -> Result<Option<Receipt>, WriteError> {
+    ) -> Result<Option<Receipt>, RowError> {
         match self.delete(key).await {
-            Err(WriteError::Refused(Refused::NotFound)) => Ok(None),
+            Err(RowError::NotFound) => Ok(None),
             result => result.map(Some),
         }
     }
 
-    /// Writes a row if it still has the `expected` version, and otherwise returns [`RowError::Conflict`].
-    /// `None` expects that the row doesn't exist.
+    /// Writes a row if [`get_one`](Self::get_one) still returns the `expected` version, and otherwise returns
+    /// [`RowError::Conflict`]. `None` expects that the key has no row.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
     /// # let dir = tempfile::tempdir()?;
     /// # let config = netdb::Config::local(dir.path().join("a"), netdb::Name::new("a")?);
-    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
     /// # use netdb::{Lifetime, RowError};
     /// let jobs = network.table("jobs", Lifetime::Cluster)?;
     /// jobs.create("backup", "waiting").await?;
@@ -218,10 +229,10 @@ impl Table {
     /// ```
     ///
     /// The comparison and the write are atomic **on this node only**, so this is not a distributed lock. As
-    /// with [`create`](Self::create), two nodes can both succeed in a `Cluster` table, and the later stamp
-    /// wins. In an `Owner` table, the version is compared with this node's own row.
+    /// with [`create`](Self::create), two nodes can both succeed. The version of another node's `Owner` row gives
+    /// [`RowError::OtherOwner`], because only that node can replace the row.
     ///
-    /// Take the version from [`Row::version`] or [`Receipt::dot`]. After a conflict, read the row with
+    /// Take the version from [`Row::version`] or [`Receipt::version`]. After a conflict, read the row with
     /// [`get_one`](Self::get_one) instead of waiting for a watch: a write of the same value changes the
     /// version without an event.
     ///
@@ -232,7 +243,7 @@ impl Table {
         expected: Option<Dot>,
         value: impl AsRef<[u8]>,
     ) -> Result<Receipt, RowError> {
-        self.compare_and_write(Operation::Upsert, key.as_ref(), expected, value.as_ref()).await
+        self.submit(Operation::Upsert, key.as_ref(), value.as_ref(), Some(Box::new(expected))).await
     }
 
     /// Deletes a row if it still exists with the `expected` version, and otherwise returns
@@ -244,7 +255,7 @@ impl Table {
         key: impl AsRef<[u8]>,
         expected: Dot,
     ) -> Result<Receipt, RowError> {
-        self.compare_and_write(Operation::Delete, key.as_ref(), Some(expected), &[]).await
+        self.submit(Operation::Delete, key.as_ref(), &[], Some(Box::new(Some(expected)))).await
     }
 
     /// The rows of a key: at most one in a `Cluster` table, one per owner in an `Owner` table.
@@ -266,10 +277,12 @@ impl Table {
         }
     }
 
-    /// The only row of a key in a `Cluster` table, or this node's own row in an `Owner` table.
+    /// The first row that [`get`](Self::get) returns. If several nodes have written the key in an `Owner` table, all nodes
+    /// choose the same row. For this node's row, use [`own`](Self::own).
     pub async fn get_one(&self, key: impl AsRef<[u8]>) -> Result<Option<Row>, Stopped> {
-        let own = (self.lifetime == Lifetime::Owner).then(|| self.db.id());
-        Ok(self.get(key).await?.into_iter().find(|row| row.owner() == own))
+        let key = key.as_ref();
+        let first = self.db.rows_page(&self.filter(key), None, 1).await?.pop();
+        Ok(first.map(|(_, row)| row).filter(|row| row.key() == key))
     }
 
     /// The rows whose key starts with `prefix`, sorted by key and owner.
@@ -295,6 +308,7 @@ impl Table {
             table: Some(self.name.clone()),
             lifetime: Some(self.lifetime),
             prefix: prefix.to_vec(),
+            owner: self.is_own.then(|| self.db.id()),
             ..Filter::default()
         }
     }
@@ -307,23 +321,8 @@ impl Table {
         operation: Operation,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
-    ) -> Result<Receipt, WriteError> {
-        self.submit(operation, key.as_ref(), value.as_ref(), None).await
-    }
-
-    async fn compare_and_write(
-        &self,
-        operation: Operation,
-        key: &[u8],
-        expected: Option<Dot>,
-        value: &[u8],
     ) -> Result<Receipt, RowError> {
-        match self.submit(operation, key, value, Some(Box::new(Precondition(expected)))).await {
-            Err(WriteError::Refused(Refused::Exists | Refused::NotFound)) => {
-                Err(RowError::Conflict)
-            }
-            result => Ok(result?),
-        }
+        self.submit(operation, key.as_ref(), value.as_ref(), None).await
     }
 
     async fn submit(
@@ -331,8 +330,8 @@ impl Table {
         operation: Operation,
         key: &[u8],
         value: &[u8],
-        precondition: Option<Box<Precondition>>,
-    ) -> Result<Receipt, WriteError> {
+        expected: Option<Box<Option<Dot>>>,
+    ) -> Result<Receipt, RowError> {
         let (value, ttl) =
             if operation == Operation::Delete { (&[][..], None) } else { (value, self.ttl) };
         let write = Write {
@@ -343,10 +342,10 @@ impl Table {
             operation,
             value: Arc::from(value),
         };
-        let writer = self.writer;
+        let (writer, condition) = (self.writer, Condition { is_own: self.is_own, expected });
         self.db
             .call_with_reply(move |driver, reply| {
-                driver.enqueue_write(WriteRequest { writer, write, precondition, ttl, reply });
+                driver.enqueue_write(WriteRequest { writer, write, condition, ttl, reply });
             })
             .await?
     }

@@ -23,7 +23,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     db::NetDb,
     reply::Stopped,
-    table::{RowError, Table, TtlError},
+    row_error::RowError,
+    table::{Table, TtlError},
     watch::{Watch, WatchError},
 };
 
@@ -37,7 +38,7 @@ impl Table {
     /// # #[tokio::main] async fn main() -> anyhow::Result<()> {
     /// # let dir = tempfile::tempdir()?;
     /// # let config = netdb::Config::local(dir.path().join("a"), netdb::Name::new("a")?);
-    /// # let network = netdb::NetDb::open_or_init(config).await?.ensure_attached("shop").await?;
+    /// # let network = netdb::NetDb::open_or_init(config).await?.attach("shop").await?;
     /// #[derive(serde::Serialize, serde::Deserialize)]
     /// struct Price { cents: u32 }
     ///
@@ -91,24 +92,30 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
         self.raw.with_ttl(ttl).map(Self::new)
     }
 
+    /// Returns a clone of this handle that sees only this node's rows. See [`Table::own`].
+    #[must_use]
+    pub fn own(&self) -> Self {
+        Self::new(self.raw.own())
+    }
+
     /// Creates a row unless it exists in the local view. See [`Table::create`].
     pub async fn create(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Receipt, RowError> {
-        Ok(self.raw.create(key, encode(value)?).await?)
+        self.raw.create(key, encode(value)?).await
     }
 
     /// Updates an existing row.
     pub async fn update(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Receipt, RowError> {
-        Ok(self.raw.update(key, encode(value)?).await?)
+        self.raw.update(key, encode(value)?).await
     }
 
     /// Creates or updates a row.
     pub async fn upsert(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Receipt, RowError> {
-        Ok(self.raw.upsert(key, encode(value)?).await?)
+        self.raw.upsert(key, encode(value)?).await
     }
 
     /// Deletes an existing row. If the row may be absent, use [`delete_if_present`](Self::delete_if_present).
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Receipt, RowError> {
-        Ok(self.raw.delete(key).await?)
+        self.raw.delete(key).await
     }
 
     /// Deletes a row, and returns `None` if it doesn't exist. See [`Table::delete_if_present`].
@@ -116,7 +123,7 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
         &self,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<Receipt>, RowError> {
-        Ok(self.raw.delete_if_present(key).await?)
+        self.raw.delete_if_present(key).await
     }
 
     /// Writes a row if it has the `expected` version on this node. See [`Table::compare_and_set`].
@@ -143,7 +150,8 @@ impl<T: Serialize + DeserializeOwned> TypedTable<T> {
         Ok(self.raw.get(key).await?.into_iter().map(TypedRow::new).collect())
     }
 
-    /// The only row of a key in a `Cluster` table, or this node's own row in an `Owner` table.
+    /// The first row that [`get`](Self::get) returns. If several nodes have written the key in an `Owner` table, all nodes
+    /// choose the same row. For this node's row, use [`own`](Self::own).
     pub async fn get_one(&self, key: impl AsRef<[u8]>) -> Result<Option<TypedRow<T>>, Stopped> {
         Ok(self.raw.get_one(key).await?.map(TypedRow::new))
     }
@@ -257,12 +265,12 @@ impl<T: DeserializeOwned> TypedWatch<T> {
         self.raw.next().await.map(Self::typed)
     }
 
-    /// Takes all unread events. See [`NetDb::catch_up`], which is not cancel-safe.
+    /// Takes all unread events. This is not cancel-safe.
     pub(crate) async fn catch_up(
         &mut self,
         db: &NetDb,
     ) -> Result<impl ExactSizeIterator<Item = TypedEvent<T>> + use<T>, Stopped> {
-        let events = db.catch_up(std::slice::from_mut(&mut self.raw)).await?;
+        let events = db.drain(std::slice::from_mut(&mut self.raw)).await?;
         Ok(events.into_iter().map(Self::typed))
     }
 

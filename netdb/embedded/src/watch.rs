@@ -39,6 +39,7 @@ pub enum WatchError {
 /// A watch is also a [`Stream`] of the events that [`next`](Self::next) returns.
 #[derive(Debug)]
 pub struct Watch {
+    #[cfg(any(feature = "json", feature = "unstable"))]
     pub(crate) id: WatchId,
     events: EventReceiver,
     pending: Pending<Event>,
@@ -47,11 +48,18 @@ pub struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new((id, events): (WatchId, EventReceiver)) -> Self {
-        Self { id, events, pending: Pending::new(), received: 0 }
+    pub(crate) fn new(opened: (WatchId, EventReceiver)) -> Self {
+        Self {
+            #[cfg(any(feature = "json", feature = "unstable"))]
+            id: opened.0,
+            events: opened.1,
+            pending: Pending::new(),
+            received: 0,
+        }
     }
 
     /// Drains the channel until a total of `sent` events have been received since the watch was opened.
+    #[cfg(any(feature = "json", feature = "unstable"))]
     pub(crate) fn take_until(&mut self, sent: u64) -> impl Iterator<Item = Event> {
         self.pending.take().into_iter().chain(std::iter::from_fn(move || {
             let delayed = (self.received < sent).then(|| self.events.try_recv().ok())??;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{NetDb, NodeId, Row, Stopped, Table, WriteError};
+use netdb::{NetDb, NodeId, Row, RowError, Stopped, Table};
 use netnode_plan::records::NetworkId;
 
 use super::tables::delete_if_present;
@@ -41,7 +41,7 @@ pub(crate) async fn write(
     db: &NetDb,
     table: &Table,
     networks: &BTreeSet<NetworkId>,
-) -> Result<(), WriteError> {
+) -> Result<(), RowError> {
     let value: Vec<u8> = networks.iter().take(MAX_NETWORKS).flat_map(|id| id.0).collect();
     let key = db.id().0;
     match table.get_one(key).await? {

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use netdb::{MemberInfo, MemberState, NetDb, NodeId, Stopped, WriteError};
+use netdb::{MemberInfo, MemberState, NetDb, NodeId, RowError, Stopped};
 use netnode_api::doctor::Cause;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -76,7 +76,11 @@ pub(crate) async fn withdraw(db: NetDb) -> Option<()> {
     loop {
         if table.get_one(db.id().0).await.ok()?.is_some()
             && !IS_STOPPING.load(Ordering::Relaxed)
-            && let Err(error @ WriteError::Refused(_)) = delete_if_present(&table, &db.id().0).await
+            && let Err(error) = delete_if_present(&table, &db.id().0).await
+            && !matches!(
+                error,
+                RowError::Storage(_) | RowError::NotDurable { .. } | RowError::Stopped(_)
+            )
         {
             tracing::warn!(%error, "failed to delete the record of this host's last shutdown");
         }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, Row, Stopped, Table, Watch, WatchError,
-    WriteError, WriteRefused,
+    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, NodeId, Row, RowError, Stopped, Table, Watch,
+    WatchError,
 };
 use tokio::time::sleep;
 
@@ -14,7 +14,7 @@ const WATCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Opens a persistent table of the whole cluster. `name` must be a valid table name.
 pub(crate) async fn cluster_table(db: &NetDb, name: &'static str) -> Result<Table, Stopped> {
-    let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+    let network = db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
     network.table(name, Lifetime::Cluster).map_err(|_| Stopped)
 }
 
@@ -51,10 +51,7 @@ pub(crate) async fn text_by_node(table: &Table) -> Result<Vec<(NodeId, String)>,
     Ok(table.list(b"").await?.into_iter().filter_map(of_row).collect())
 }
 
-/// Deletes a row, which may be gone already.
-pub(crate) async fn delete_if_present(table: &Table, key: &[u8]) -> Result<(), WriteError> {
-    match table.delete(key).await {
-        Ok(_) | Err(WriteError::Refused(WriteRefused::NotFound)) => Ok(()),
-        Err(error) => Err(error),
-    }
+/// Deletes a `Cluster` row or this host's `Owner` row, which may be gone already.
+pub(crate) async fn delete_if_present(table: &Table, key: &[u8]) -> Result<(), RowError> {
+    table.own().delete_if_present(key).await.map(drop)
 }

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     dataplane::planning::{AddError, ports::PortError},
-    endpoints::{AddressError, AttachError, GoneError, RowError, UnusableNetwork},
+    endpoints::{AddressError, AttachError, GoneError, OwnRowsError, UnusableNetwork},
 };
 
 impl From<AttachError> for ApiError {
@@ -83,13 +83,12 @@ fn address_problem(error: &AddressError) -> Problem {
     }
 }
 
-fn row_problem(error: &RowError) -> Problem {
+fn row_problem(error: &OwnRowsError) -> Problem {
     match error {
-        RowError::Name(_) | RowError::Record(_) => Problem::new(Code::Invalid, error),
-        RowError::Scope(netdb::AttachError::Stopped(stopped)) | RowError::Stopped(stopped) => {
-            ApiError::from(*stopped).0
-        }
-        RowError::Scope(_) => Problem::new(Code::Conflict, error),
-        RowError::Write(error) => write_problem(error),
+        OwnRowsError::Name(_) | OwnRowsError::Record(_) => Problem::new(Code::Invalid, error),
+        OwnRowsError::Scope(netdb::AttachError::Stopped(stopped))
+        | OwnRowsError::Stopped(stopped) => ApiError::from(*stopped).0,
+        OwnRowsError::Scope(_) => Problem::new(Code::Conflict, error),
+        OwnRowsError::Write(error) => write_problem(error),
     }
 }

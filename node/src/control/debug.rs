@@ -3,7 +3,10 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::{Json, extract::State};
-use netdb::{Entry, LinkInfo, NetworkInsides, NodeId, WriterInsides};
+use netdb::{
+    Entry, NodeId,
+    diagnostics::{LinkInfo, NetworkInsides, WriterInsides},
+};
 use netnode_api::{
     Payload,
     debug::{Aside, Child, Debug, Gap, Link, Missing, NetworkDebug, Pull, Queue, Timer, Writer},
@@ -25,7 +28,7 @@ pub(super) async fn debug(State(control): State<Arc<Control>>) -> Result<Json<De
         depth: queue.depth,
         limit: queue.limit,
     };
-    let timer = |due: &netdb::Due| Timer {
+    let timer = |due: &netdb::diagnostics::Due| Timer {
         what: due.what.to_owned(),
         network: due.network.as_ref().map(ToString::to_string),
         within_us: micros(due.within),
@@ -55,12 +58,12 @@ struct Converter<'a> {
 impl Converter<'_> {
     fn network(&self, network: &NetworkInsides) -> NetworkDebug {
         let (next_compare, interval) = network.compare;
-        let child = |child: &netdb::Child| Child {
+        let child = |child: &netdb::diagnostics::Child| Child {
             node: self.names.who(child.node),
             passes_on_to: child.passes_on_to,
             trusted: child.trusted,
         };
-        let pull = |pull: &netdb::PullInsides| Pull {
+        let pull = |pull: &netdb::diagnostics::PullInsides| Pull {
             from: self.names.who(pull.from),
             all: pull.all,
             patience_us: micros(pull.patience),

@@ -107,7 +107,7 @@ pub(super) fn fields(
     let (table, key, value) = (&*entry.row.table, &*entry.row.key, entry.value.as_deref()?);
     let tables = if scope != CLUSTER_NETWORK {
         scope.parse::<NetworkId>().ok().and(Some(NETWORK_TABLES))?
-    } else if let Some(fields) = netdb::describe(table, key, value) {
+    } else if let Some(fields) = netdb::diagnostics::describe(table, key, value) {
         return Some(fields.into_iter().map(|(name, text)| (name.to_owned(), text)).collect());
     } else {
         CLUSTER_TABLES

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use axum::{Json, extract::State};
-use netdb::{DiffError, HeldRow, Lifetime, Name, NetworkSum, NodeId, WriterSum};
+use netdb::{
+    DiffError, Lifetime, Name, NodeId,
+    diagnostics::{HeldRow, NetworkSum, WriterSum},
+};
 use netnode_api::{
     Payload,
     diff::{
@@ -34,8 +37,8 @@ pub(super) async fn diff(
     let now_us = control.db.cluster_time().await?.0;
     let shown = Converter { names: &names, now_us };
     let networks: Vec<NetworkDiff> = found.networks.iter().map(|n| shown.network(n)).collect();
-    let apart = |(name, side): &(Name, netdb::Side)| {
-        let attached = if *side == netdb::Side::Left { left } else { right };
+    let apart = |(name, side): &(Name, netdb::diagnostics::Side)| {
+        let attached = if *side == netdb::diagnostics::Side::Left { left } else { right };
         Apart { network: name.to_string(), attached: names.who(attached) }
     };
     Ok(Json(Diff {
@@ -104,7 +107,7 @@ struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    fn network(&self, found: &netdb::NetworkDiff) -> NetworkDiff {
+    fn network(&self, found: &netdb::diagnostics::NetworkDiff) -> NetworkDiff {
         NetworkDiff {
             network: found.left.network.to_string(),
             verdict: verdict_to_api(found.verdict),
@@ -116,7 +119,7 @@ impl Converter<'_> {
         }
     }
 
-    fn writer(&self, found: &netdb::WriterDiff) -> Option<WriterDiff> {
+    fn writer(&self, found: &netdb::diagnostics::WriterDiff) -> Option<WriterDiff> {
         let writer = found.writer()?;
         let progress = |sum: WriterSum| Progress { contiguous: sum.contiguous, rows: sum.rows };
         Some(WriterDiff {
@@ -130,7 +133,7 @@ impl Converter<'_> {
         })
     }
 
-    fn row(&self, found: &netdb::RowDiff) -> Option<RowDiff> {
+    fn row(&self, found: &netdb::diagnostics::RowDiff) -> Option<RowDiff> {
         let row: &HeldRow = found.row()?;
         let owner = (row.lifetime == Lifetime::Owner).then(|| self.names.who(row.owner));
         Some(RowDiff {
@@ -146,11 +149,11 @@ impl Converter<'_> {
     }
 }
 
-fn verdict_to_api(verdict: netdb::Verdict) -> Verdict {
+fn verdict_to_api(verdict: netdb::diagnostics::Verdict) -> Verdict {
     match verdict {
-        netdb::Verdict::Equal => Verdict::Equal,
-        netdb::Verdict::OnItsWay => Verdict::OnItsWay,
-        netdb::Verdict::Different => Verdict::Different,
+        netdb::diagnostics::Verdict::Equal => Verdict::Equal,
+        netdb::diagnostics::Verdict::OnItsWay => Verdict::OnItsWay,
+        netdb::diagnostics::Verdict::Different => Verdict::Different,
     }
 }
 
@@ -163,11 +166,15 @@ fn replica_summary(sum: &NetworkSum) -> NetworkCopy {
     }
 }
 
-fn row_status(row_status: &netdb::Standing) -> Standing {
+fn row_status(row_status: &netdb::diagnostics::Standing) -> Standing {
     match row_status {
-        netdb::Standing::Held(row) => Standing::Held { dot: convert::dot_to_api(row.dot) },
-        netdb::Standing::Deleted(row) => Standing::Deleted { dot: convert::dot_to_api(row.dot) },
-        netdb::Standing::Gone => Standing::Gone,
-        netdb::Standing::NotReceived => Standing::NotReceived,
+        netdb::diagnostics::Standing::Held(row) => {
+            Standing::Held { dot: convert::dot_to_api(row.dot) }
+        }
+        netdb::diagnostics::Standing::Deleted(row) => {
+            Standing::Deleted { dot: convert::dot_to_api(row.dot) }
+        }
+        netdb::diagnostics::Standing::Gone => Standing::Gone,
+        netdb::diagnostics::Standing::NotReceived => Standing::NotReceived,
     }
 }

@@ -10,7 +10,7 @@ use axum::{
 };
 use bytes::{Buf, BytesMut};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use netdb::{Receipt, Table, WriteError};
+use netdb::{Receipt, RowError, Table};
 use netnode_api::{
     error::{Code, Problem},
     hosts::{Action, Kind},
@@ -67,7 +67,7 @@ async fn begin(
     if load.operation == Operation::Delete {
         return Err(invalid("a bulk load cannot delete rows; use create, update or upsert"));
     }
-    let table = control.table(&load.network, &load.table, load.lifetime).await?;
+    let table = control.table(&load.network, &load.table, load.lifetime).await?.own();
     let permit = control.loads.try_acquire().map_err(|_| {
         let problem = Problem::new(
             Code::Full,
@@ -79,7 +79,7 @@ async fn begin(
 }
 
 /// The input line number, key and result of a completed write.
-type CompletedWrite = (u64, Vec<u8>, Result<Receipt, WriteError>);
+type CompletedWrite = (u64, Vec<u8>, Result<Receipt, RowError>);
 
 struct BulkLoad {
     table: Table,
@@ -162,12 +162,12 @@ impl Outcome {
         self.keep_going || self.loaded.refused == 0
     }
 
-    fn record_result(&mut self, line: u64, written: Result<Receipt, WriteError>) {
+    fn record_result(&mut self, line: u64, written: Result<Receipt, RowError>) {
         match written {
             Ok(_) => self.loaded.written += 1,
             // The row is in memory and may already have been replicated, although saving it to disk failed. Count it as
             // written rather than as rejected.
-            Err(WriteError::NotDurable { error, .. }) => {
+            Err(RowError::NotDurable { error, .. }) => {
                 self.loaded.written += 1;
                 let none = || Unsaved { rows: 0, error: problem::storage_problem(error) };
                 self.loaded.unsaved.get_or_insert_with(none).rows += 1;
@@ -246,7 +246,7 @@ impl Lines {
 #[cfg(test)]
 mod tests {
     use futures_util::stream;
-    use netdb::{Dot, Generation, Lifetime, NodeId, StorageError, WriteRefused, Writer};
+    use netdb::{Dot, Generation, Lifetime, NodeId, RowError, StorageError, Writer};
 
     use super::*;
 
@@ -254,16 +254,16 @@ mod tests {
     fn bulk_load_counts_a_row_as_written_even_if_saving_it_to_disk_fails() {
         let (node, generation) = (NodeId([1; 16]), Generation(1));
         let writer = Writer { node, lifetime: Lifetime::Cluster, generation, attachment: 1 };
-        let receipt = Receipt { dot: Dot { writer, sequence: 1 }, at: 1, commit: Some(1) };
+        let receipt = Receipt::new(Dot { writer, sequence: 1 }, 1, Some(1));
         let full = || StorageError::DiskFull("netdb.redb".into());
         let mut outcome = Outcome::default();
         outcome.record_result(1, Ok(receipt));
         for line in 2..=3 {
-            outcome.record_result(line, Err(WriteError::NotDurable { receipt, error: full() }));
+            outcome.record_result(line, Err(RowError::NotDurable { receipt, error: full() }));
         }
         assert!(outcome.should_continue());
-        outcome.record_result(4, Err(WriteError::Storage(full())));
-        outcome.record_result(5, Err(WriteError::Refused(WriteRefused::Exists)));
+        outcome.record_result(4, Err(RowError::Storage(full())));
+        outcome.record_result(5, Err(RowError::Exists));
         let Loaded { written, refused, refusals, unsaved } = outcome.loaded;
         assert_eq!((written, refused), (3, 2));
         assert_eq!(refusals.iter().map(|refusal| refusal.line).collect::<Vec<_>>(), [4, 5]);

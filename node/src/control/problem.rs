@@ -11,8 +11,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use netdb::{
-    AttachError, AttachRefused, ChangeError, NameError, RotateError, StopError, Stopped,
-    StorageError, UpgradeError, WatchError, WriteError, WriteRefused,
+    AttachError, AttachRefused, ChangeError, NameError, RotateError, RowError, StopError, Stopped,
+    StorageError, UpgradeError, WatchError,
 };
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
@@ -124,30 +124,24 @@ pub(crate) fn not_attached(network: &str) -> Problem {
         .with_hint(format!("run `netdbctl scope attach {network}` first"))
 }
 
-pub(crate) fn write_problem(error: &WriteError) -> Problem {
+pub(crate) fn write_problem(error: &RowError) -> Problem {
+    let with = |code| Problem::new(code, error);
     match error {
-        WriteError::Refused(refused) => refused_write_problem(refused),
         // A rejected write is not retried, so the usual hint would mislead.
-        WriteError::Storage(_) => Problem::new(Code::Storage, error),
-        WriteError::NotDurable { .. } => storage_problem(error),
-        WriteError::Stopped(_) => Problem::new(Code::Stopping, "netnode is stopping"),
-    }
-}
-
-fn refused_write_problem(refused: &WriteRefused) -> Problem {
-    let with = |code| Problem::new(code, refused);
-    match refused {
-        WriteRefused::Starting => starting_problem(refused),
-        WriteRefused::NotAttached(network) => not_attached(network.as_str()),
-        WriteRefused::Exists => with(Code::Exists),
-        WriteRefused::NotFound => with(Code::NotFound).with_hint(
+        RowError::Storage(_) => with(Code::Storage),
+        RowError::NotDurable { .. } => storage_problem(error),
+        RowError::Stopped(_) => Problem::new(Code::Stopping, "netnode is stopping"),
+        RowError::Starting => starting_problem(error),
+        RowError::NotAttached(network) => not_attached(network.as_str()),
+        RowError::Exists => with(Code::Exists),
+        RowError::NotFound => with(Code::NotFound).with_hint(
             "check the lifetime; an owner table and a cluster table with the same name \
              are separate tables",
         ),
-        WriteRefused::Reserved(_) => with(Code::Reserved),
-        WriteRefused::KeyLength(_) => with(Code::Invalid),
-        WriteRefused::ValueTooLarge(_) => with(Code::TooLarge),
-        WriteRefused::TooManyEntries { .. } | WriteRefused::TooManyBytes { .. } => with(Code::Full),
+        RowError::Reserved(_) => with(Code::Reserved),
+        RowError::ValueTooLarge(_) => with(Code::TooLarge),
+        RowError::TooManyEntries { .. } | RowError::TooManyBytes { .. } => with(Code::Full),
+        _ => with(Code::Invalid),
     }
 }
 
@@ -157,6 +151,7 @@ impl From<AttachError> for ApiError {
             AttachError::Name(error) => error.into(),
             AttachError::Refused(refused) => attach_problem(&refused).into(),
             AttachError::NotDurable(_) => storage_problem(error).into(),
+            AttachError::NoPeer(_) => starting_problem(error).into(),
             AttachError::Stopped(stopped) => stopped.into(),
         }
     }
@@ -231,8 +226,8 @@ impl From<WatchError> for ApiError {
     }
 }
 
-impl From<WriteError> for ApiError {
-    fn from(error: WriteError) -> Self {
+impl From<RowError> for ApiError {
+    fn from(error: RowError) -> Self {
         write_problem(&error).into()
     }
 }

@@ -101,7 +101,7 @@ async fn approve(
             }
             Verdict::Refuse(Refusal::NotSynced) if may_wait_for_sync => {
                 may_wait_for_sync = false;
-                let scope = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+                let scope = db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
                 // The next decision shows whether the wait has succeeded.
                 let _ = timeout(SYNC_TIMEOUT, scope.wait_synced()).await;
             }
@@ -152,7 +152,7 @@ async fn decide(
 /// Reads the rows in which container engines and commands record that they need a network.
 async fn uses(db: &NetDb, id: NetworkId) -> Result<Cluster, Stopped> {
     // Ask first. Otherwise the first sync could end after the rows were read.
-    let scope = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+    let scope = db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
     let is_synced = scope.info().await?.is_some_and(|it| it.synced);
     let mut cluster = Cluster { own: host_id(db.id()), is_synced, ..Cluster::default() };
     cluster.projects.participants = projects::records(db).await?;

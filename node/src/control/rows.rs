@@ -10,7 +10,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::stream;
-use netdb::{Lifetime, Name, NetworkRow, NodeId, Receipt, RowKey, WriteError};
+use netdb::{Lifetime, Name, NetworkRow, NodeId, RowError, RowKey};
 use netnode_api::{
     error::{Code, ErrorBody, Problem},
     hosts::{Action, Kind},
@@ -156,16 +156,16 @@ pub(super) async fn write(
         let message = format!("a value is required to {} a row", write.operation.as_str());
         return Err(Problem::new(Code::Invalid, message).into());
     }
-    let table = control.table(&write.network, &write.table, write.lifetime).await?;
+    let table = control.table(&write.network, &write.table, write.lifetime).await?.own();
     let value = write.value.take().map_or_default(|value| value.0);
     let written = table.write(operation_from_api(write.operation), &write.key.0, &value).await;
     // Record the write in the event journal even if saving it to disk failed, because it still takes effect. Don't
     // record the Docker plugin's writes, which are internal.
-    if matches!(written, Ok(_) | Err(WriteError::NotDurable { .. })) && !is_docker_request() {
+    if matches!(written, Ok(_) | Err(RowError::NotDurable { .. })) && !is_docker_request() {
         record_change(&control, &write).await;
     }
-    let Receipt { dot, at, .. } = written.map_err(|error| problem::write_problem(&error))?;
-    Ok(Json(rows::Receipt { dot: convert::dot_to_api(dot), stamp_us: at }))
+    let receipt = written.map_err(|error| problem::write_problem(&error))?;
+    Ok(Json(rows::Receipt { dot: convert::dot_to_api(receipt.version()), stamp_us: receipt.at }))
 }
 
 /// Records that a request wrote or deleted a row.

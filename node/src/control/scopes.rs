@@ -10,6 +10,7 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
+use netdb::{AttachError, AttachRefused};
 use netdb::{Name, Stopped};
 use netnode_api::{
     error::{Code, Problem},
@@ -40,7 +41,10 @@ pub(super) async fn attach(
     Path(name): Path<String>,
 ) -> Result<Json<Scope>, ApiError> {
     let scope = control.resolve_scope_name(&name).await?;
-    control.db.attach(scope.as_str()).await?;
+    if control.db.network_unsynced(scope.as_str()).await?.is_some() {
+        return Err(AttachError::Refused(AttachRefused::Attached(scope)).into());
+    }
+    control.db.attach_unsynced(scope.as_str()).await?;
     let infos = control.db.networks().await?;
     let info = infos.iter().find(|info| info.name == scope);
     Ok(Json(convert::scope(info.ok_or_else(|| not_attached(&name))?)))
@@ -89,13 +93,13 @@ impl Control {
     /// Finds an attached scope by scope name or network name.
     pub(super) async fn scope(&self, name: &str) -> Result<netdb::Network, ApiError> {
         let name = Name::new(name)?;
-        if let Some(scope) = self.db.network(name.as_str()).await? {
+        if let Some(scope) = self.db.network_unsynced(name.as_str()).await? {
             return Ok(scope);
         }
         match self.network_named(&name) {
             None => Err(self.not_attached_error(&name).await?.into()),
             Some((id, catalog::Scope::Cluster)) => {
-                let scope = self.db.network(&id.to_string()).await?;
+                let scope = self.db.network_unsynced(&id.to_string()).await?;
                 Ok(scope.ok_or_else(|| not_attached(name.as_str()))?)
             }
             Some((_, catalog::Scope::Local)) => Err(local_network_error(&name).into()),

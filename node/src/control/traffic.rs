@@ -7,7 +7,7 @@ use std::{
 };
 
 use axum::{Json, extract::State};
-use netdb::{CLUSTER_NETWORK, Lifetime, Stopped, Times};
+use netdb::{CLUSTER_NETWORK, Lifetime, Stopped, diagnostics::Times};
 use netnode_api::traffic::{
     AllFlows, AllLinks, AllSpread, Flow, HostLink, HostLinks, HostSpread, Uncounted,
 };
@@ -77,7 +77,7 @@ impl Control {
             is_due
         };
         if is_due {
-            let network = self.db.network(CLUSTER_NETWORK).await?;
+            let network = self.db.network_unsynced(CLUSTER_NETWORK).await?;
             let Some(network) = network else { return Ok(()) };
             // Ignore a failed write, which only costs one latency measurement.
             let _ = network.table(PROBE_TABLE, Lifetime::Owner)?.upsert("written", "").await;

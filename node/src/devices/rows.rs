@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use netdb::{Name, NetDb, NodeId, Row, Stopped, Table, WriteError};
+use netdb::{Name, NetDb, NodeId, Row, RowError, Stopped, Table};
 use netnode_plan::{devices::MAX_NETWORKS, records::NetworkId};
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ impl DeviceTables {
         Ok(self.removals.list(b"").await?.iter().filter_map(decode).collect())
     }
 
-    pub(super) async fn write_removals(&self, all: &BTreeSet<Removal>) -> Result<(), WriteError> {
+    pub(super) async fn write_removals(&self, all: &BTreeSet<Removal>) -> Result<(), RowError> {
         for Removal { public_key, network, epoch } in all {
             let key =
                 [&public_key[..], &network.unwrap_or_default().0, &epoch.to_be_bytes()].concat();
@@ -87,7 +87,7 @@ impl DeviceTables {
 
     /// Publishes this host's devices in the cluster table, and deletes the rows of devices that were explicitly
     /// removed. A device that is merely missing from `devices.json` keeps its row, so that the user can restore it.
-    pub(super) async fn publish(&self, registry: &Registry) -> Result<(), WriteError> {
+    pub(super) async fn publish(&self, registry: &Registry) -> Result<(), RowError> {
         let (mut own, removals) = (self.rows_of(registry), self.read_removals().await?);
         for row in self.devices.list(b"").await? {
             match own.get(row.key()) {

@@ -116,7 +116,7 @@ async fn follow_containers(context: &Context) -> Result<(), Stopped> {
 }
 
 /// The failed hosts on which no container answers, each with the identity under which it has failed.
-type SilentHosts = BTreeMap<NodeId, (netdb::Member, Silence)>;
+type SilentHosts = BTreeMap<NodeId, (netdb::diagnostics::Member, Silence)>;
 
 /// Ends the silence of the hosts that have returned, even if they have failed again. A host returns with a new identity.
 fn forget_returned(silent: &mut SilentHosts, members: &[MemberInfo]) {
@@ -254,11 +254,15 @@ mod tests {
     #[test]
     fn a_host_that_has_returned_is_probed_at_once_when_it_fails_again() {
         let (id, generation) = (NodeId([1; 16]), netdb::Generation(1));
-        let failed =
-            netdb::Member { id, generation, revision: 0, addr: ([192, 0, 2, 1], 1).into() };
+        let failed = netdb::diagnostics::Member {
+            id,
+            generation,
+            revision: 0,
+            addr: ([192, 0, 2, 1], 1).into(),
+        };
         let stays_silent = |(state, revision)| {
             let mut silent = [(id, (failed, Silence::after_round(None, Instant::now())))].into();
-            let member = netdb::Member { revision, ..failed };
+            let member = netdb::diagnostics::Member { revision, ..failed };
             let now = MemberInfo { member, name: None, state, rtt: None, conflict: false };
             forget_returned(&mut silent, &[now]);
             silent.contains_key(&id)

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use netdb::{Member, MemberInfo, MemberState};
+use netdb::{MemberInfo, MemberState, diagnostics::Member};
 use netnode_kernel::{
     Hop, Neighbour, default_routes, host_nets, neighbour, next_hop, traffic_control_drops,
 };

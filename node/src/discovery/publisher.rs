@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{Filter, Lifetime, NetDb, Stopped, Table, Watch, WriteError};
+use netdb::{Filter, Lifetime, NetDb, RowError, Stopped, Table, Watch};
 use netnode_api::{
     doctor::Cause,
     files::{self, Fsync},
@@ -157,7 +157,7 @@ impl Publisher {
     }
 
     /// Writes and deletes the rows that differ from the tables. One failure doesn't hold back the other rows.
-    async fn write_rows(&self) -> Result<(), WriteError> {
+    async fn write_rows(&self) -> Result<(), RowError> {
         let own = self.db.rows(Filter { owner: Some(self.db.id()), ..rows::filter() }).await?;
         if own.is_empty() && self.rows.is_empty() {
             return Ok(());
@@ -179,7 +179,7 @@ impl Publisher {
         }
         let mut result = Ok(());
         for ((scope, id), value) in changes {
-            let scope = self.db.network(scope).await?;
+            let scope = self.db.network_unsynced(scope).await?;
             let Some(Ok(table)) = scope.map(|it| it.table(rows::TABLE, Lifetime::Owner)) else {
                 continue;
             };

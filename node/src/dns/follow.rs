@@ -338,7 +338,7 @@ impl UpdateTask {
 /// Sends the network's ID on `synced_tx` once both the network's tables and the cluster-wide tables, which hold the
 /// services, are synchronised. Tables that no other host shares count as synchronised.
 async fn wait_synced(db: NetDb, network: NetworkId, synced_tx: mpsc::Sender<NetworkId>) {
-    let is_synced = async |scope: &str| match db.network(scope).await {
+    let is_synced = async |scope: &str| match db.network_unsynced(scope).await {
         Ok(Some(scope)) => scope.wait_synced().await.is_ok(),
         _ => false,
     };

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use netdb::{Lifetime, Name, NameError, Stopped, WriteError};
+use netdb::{Lifetime, Name, NameError, RowError, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{EgressLink, Local},
@@ -52,7 +52,7 @@ pub(crate) enum DetachError {
     #[error(transparent)]
     Visit(#[from] JoinScopeError),
     #[error(transparent)]
-    Write(#[from] WriteError),
+    Write(#[from] RowError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }

@@ -3,7 +3,7 @@
 use std::{io, net::IpAddr, sync::Arc};
 
 use ipnet::IpNet;
-use netdb::{AttachError as ScopeError, Name, NameError, Stopped, WriteError};
+use netdb::{AttachError as ScopeError, Name, NameError, RowError, Stopped};
 use netnode_plan::{
     records::{EndpointId, GATEWAY, INGRESS, LinkName, LinkNameError, Mac, RecordError},
     tables::{
@@ -31,7 +31,7 @@ pub(crate) enum AttachError {
     #[error(transparent)]
     Address(#[from] AddressError),
     #[error(transparent)]
-    Rows(#[from] RowError),
+    Rows(#[from] OwnRowsError),
     #[error(transparent)]
     Find(#[from] FindError),
     /// The daemon lacks privileges, or is not running on Linux.
@@ -135,7 +135,7 @@ pub(crate) enum AddressError {
 
 /// Why this host's rows were not read or written.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RowError {
+pub(crate) enum OwnRowsError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
@@ -143,12 +143,12 @@ pub(crate) enum RowError {
     #[error(transparent)]
     Record(#[from] RecordError),
     #[error(transparent)]
-    Write(#[from] WriteError),
+    Write(#[from] RowError),
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
 
-impl From<JoinScopeError> for RowError {
+impl From<JoinScopeError> for OwnRowsError {
     fn from(error: JoinScopeError) -> Self {
         match error {
             JoinScopeError::Name(error) => error.into(),

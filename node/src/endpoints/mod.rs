@@ -90,7 +90,7 @@ pub(crate) use backends::{BackendRequest, BackendUpdate, UpdateError};
 pub(crate) use change::Changes as EndpointChanges;
 pub(crate) use detach::DetachError;
 pub(crate) use device_gateways::DeviceGateway;
-pub(crate) use errors::{AddressError, AttachError, RowError, UnusableNetwork};
+pub(crate) use errors::{AddressError, AttachError, OwnRowsError, UnusableNetwork};
 pub(crate) use flows::Denied;
 use flows::Flows;
 use forwarding::ForwardingTester;

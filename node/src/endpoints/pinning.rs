@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use netnode_api::compose::{HostRow, Pin, SetPins};
 use netnode_plan::{records::NetworkId, tables::catalog::Listed};
 
-use super::{AttachError, Endpoints, RowError};
+use super::{AttachError, Endpoints, OwnRowsError};
 use crate::cluster::{
     projects,
     rpc::to_json,
@@ -94,7 +94,7 @@ impl Endpoints {
         Ok(addresses?)
     }
 
-    async fn write_pins(&self, before: &[Pin], pins: &[Pin]) -> Result<(), RowError> {
+    async fn write_pins(&self, before: &[Pin], pins: &[Pin]) -> Result<(), OwnRowsError> {
         let table = cluster_table(&self.db, Pin::TABLE).await?;
         let key = |pin: &Pin| format!("{}/{}", pin.subject(), self.db.id());
         for pin in pins.iter().filter(|pin| !before.contains(pin)) {

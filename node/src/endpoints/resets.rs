@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use netdb::{CLUSTER_NETWORK, Lifetime, Stopped, Table, WriteError};
+use netdb::{CLUSTER_NETWORK, Lifetime, RowError, Stopped, Table};
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Sandboxes, connected_peers};
 use netnode_plan::{
@@ -114,7 +114,7 @@ impl Endpoints {
     }
 
     async fn released_table(&self) -> Result<Table, Stopped> {
-        let cluster = self.db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+        let cluster = self.db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         cluster.table(RELEASED_ADDRESSES, Lifetime::Owner).map_err(|_| Stopped)
     }
 }
@@ -129,7 +129,7 @@ async fn write_rows(
     table: &Table,
     announced: &mut Announcements,
     wanted: &Announcements,
-) -> Result<(), WriteError> {
+) -> Result<(), RowError> {
     let key = |(network, address): (NetworkId, IpAddr)| [&network.0[..], &octets(address)].concat();
     let unwanted: Vec<_> =
         announced.keys().copied().filter(|it| !wanted.contains_key(it)).collect();

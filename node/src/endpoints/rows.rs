@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{Filter, Lifetime, Network, NodeId, OwnerState, Stopped, Table, WriteError};
+use netdb::{Filter, Lifetime, Network, NodeId, OwnerState, RowError, Stopped, Table};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::{
@@ -28,7 +28,7 @@ use netnode_plan::{
 };
 use tokio::{sync::watch, time::sleep};
 
-use super::{RowError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
+use super::{OwnRowsError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
     cluster::tables::delete_if_present,
     dataplane::planning::Command,
@@ -66,7 +66,11 @@ impl RowPublisher {
     }
 
     /// Joins the gossip scope of a cluster-wide network. This node stays in the scope while the lease exists.
-    pub(super) async fn join(&self, network: NetworkId, scope: Scope) -> Result<Lease, RowError> {
+    pub(super) async fn join(
+        &self,
+        network: NetworkId,
+        scope: Scope,
+    ) -> Result<Lease, OwnRowsError> {
         let lease = self.scopes.lease(network);
         if scope == Scope::Cluster {
             self.scopes.enter(network).await?;
@@ -138,7 +142,7 @@ impl RowPublisher {
     }
 
     /// Publishes the rows of an endpoint.
-    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), RowError> {
+    pub(super) async fn publish(&self, id: EndpointId, local: &Local) -> Result<(), OwnRowsError> {
         let scope = scopes::attach(&self.env.db, &scopes::name_of(local.network)?).await?;
         let own = self.env.db.info().await?.node.member.addr.ip();
         let snapshot = self.env.planning.snapshot();
@@ -156,7 +160,11 @@ impl RowPublisher {
     }
 
     /// Deletes all rows of an endpoint; they may be gone already.
-    pub(super) async fn unpublish(&self, scope: &Network, id: EndpointId) -> Result<(), RowError> {
+    pub(super) async fn unpublish(
+        &self,
+        scope: &Network,
+        id: EndpointId,
+    ) -> Result<(), OwnRowsError> {
         delete_if_present(&scope.table(ENDPOINTS, Lifetime::Owner)?, &id.0).await?;
         publish_labels(scope, id, &PolicyLabels::default()).await?;
         self.publish_aliases(scope, id, &Aliases::default()).await
@@ -172,7 +180,7 @@ impl RowPublisher {
         scope: &Network,
         id: EndpointId,
         aliases: &Aliases,
-    ) -> Result<(), RowError> {
+    ) -> Result<(), OwnRowsError> {
         let table = scope.table(ENDPOINT_ALIASES, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&id.0) };
         let rows = self.env.db.rows(own).await?.into_iter();
@@ -216,7 +224,7 @@ impl RowPublisher {
         for name in self.env.db.networks().await.into_iter().flatten().map(|it| it.name) {
             let has_endpoints = name.as_str().parse().is_ok_and(|it| self.env.planning.is_used(it));
             if let (false, Ok(Some(scope))) =
-                (has_endpoints, self.env.db.network(name.as_str()).await)
+                (has_endpoints, self.env.db.network_unsynced(name.as_str()).await)
             {
                 // Ignore errors, which mean that this node has left the scope in the meantime, or that it is the
                 // cluster-wide scope.
@@ -226,7 +234,11 @@ impl RowPublisher {
     }
 
     /// Publishes all rows of this host on a network, after a start or when its address changed.
-    async fn republish_network(&self, network: NetworkId, locals: &Locals) -> Result<(), RowError> {
+    async fn republish_network(
+        &self,
+        network: NetworkId,
+        locals: &Locals,
+    ) -> Result<(), OwnRowsError> {
         let scope = scopes::attach(&self.env.db, &scopes::name_of(network)?).await?;
         for (id, local) in locals.iter().filter(|(_, local)| local.network == network) {
             self.publish(*id, local).await?;
@@ -250,7 +262,7 @@ impl RowPublisher {
         &self,
         scope: &Network,
         published: &mut mesh::Rows,
-    ) -> Result<(), RowError> {
+    ) -> Result<(), OwnRowsError> {
         let snapshot = self.env.planning.snapshot();
         let (catalog, services) = (self.env.networks.catalog(), self.env.services.all());
         let rows = planner::mesh_rows(&services, &catalog, &snapshot.locals, &snapshot.entrances);
@@ -325,7 +337,7 @@ impl RowPublisher {
         let existing = sandboxes.existing(|_| true).await?;
         for row in differing.intersection(&persistent) {
             let Err(error) = self.repair_row(*row, &existing).await else { continue };
-            if let RowError::Stopped(stopped) = error {
+            if let OwnRowsError::Stopped(stopped) = error {
                 return Err(stopped);
             }
             if let OwnRow::Endpoint(_, id) = row {
@@ -337,7 +349,11 @@ impl RowPublisher {
         Ok(failed)
     }
 
-    async fn repair_row(&self, row: OwnRow, existing: &BTreeSet<String>) -> Result<(), RowError> {
+    async fn repair_row(
+        &self,
+        row: OwnRow,
+        existing: &BTreeSet<String>,
+    ) -> Result<(), OwnRowsError> {
         let (OwnRow::Endpoint(network, _) | OwnRow::Peer(network) | OwnRow::Shares(network)) = row;
         let stays = |local: &Local| local.network == network && existing.contains(&local.netns);
         let locals = self.env.planning.locals();
@@ -370,7 +386,7 @@ impl RowPublisher {
     }
 
     /// Reads this host's mesh rows back from the tables.
-    async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, RowError> {
+    async fn read_mesh_rows(&self, scope: &Network) -> Result<mesh::Rows, OwnRowsError> {
         Ok(mesh::Rows {
             // Don't read the row with this host's addresses. Leaving it at its default makes it look outdated, so the
             // caller always rewrites it.
@@ -384,7 +400,7 @@ impl RowPublisher {
         &self,
         scope: &Network,
         table: &str,
-    ) -> Result<BTreeMap<ServiceId, T>, RowError> {
+    ) -> Result<BTreeMap<ServiceId, T>, OwnRowsError> {
         let table = scope.table(table, Lifetime::Owner)?;
         let own = Filter { owner: Some(self.env.db.id()), ..table.filter(&[]) };
         let published = self.env.db.rows(own).await?.into_iter().filter_map(|(_, row)| {
@@ -393,7 +409,12 @@ impl RowPublisher {
         Ok(published.collect())
     }
 
-    async fn delete(&self, network: NetworkId, table: &str, key: &[u8]) -> Result<(), RowError> {
+    async fn delete(
+        &self,
+        network: NetworkId,
+        table: &str,
+        key: &[u8],
+    ) -> Result<(), OwnRowsError> {
         let Some(scope) = self.scope(network).await? else { return Ok(()) };
         Ok(delete_if_present(&scope.table(table, Lifetime::Owner)?, key).await?)
     }
@@ -404,7 +425,7 @@ async fn publish_labels(
     scope: &Network,
     id: EndpointId,
     labels: &PolicyLabels,
-) -> Result<(), RowError> {
+) -> Result<(), OwnRowsError> {
     let table = scope.table(ENDPOINT_POLICIES, Lifetime::Owner)?;
     if labels.is_empty() {
         delete_if_present(&table, &id.0).await?;
@@ -419,7 +440,7 @@ async fn sync_table<T>(
     table: &Table,
     rows: &BTreeMap<ServiceId, T>,
     published: &mut BTreeMap<ServiceId, T>,
-) -> Result<(), RowError>
+) -> Result<(), OwnRowsError>
 where
     T: Record<Error: Into<RecordError>> + Clone + PartialEq,
 {
@@ -433,11 +454,9 @@ where
     let gone: Vec<ServiceId> =
         published.keys().filter(|id| !rows.contains_key(*id)).copied().collect();
     for id in gone {
-        match table.delete(id.0).await {
-            // Treat a refused delete as success: it means that this node has left the network's gossip scope, which
-            // already dropped the row.
-            Ok(_) | Err(WriteError::Refused(_)) => {}
-            Err(error) => return Err(error.into()),
+        // Any other failure means that this node has left the network's gossip scope, which already dropped the row.
+        if let Err(RowError::Stopped(stopped)) = table.delete(id.0).await {
+            return Err(stopped.into());
         }
         published.remove(&id);
     }

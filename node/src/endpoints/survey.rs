@@ -6,7 +6,7 @@
 
 use std::{iter, net::IpAddr, sync::Arc, time::Duration};
 
-use netdb::{Member, NetDb};
+use netdb::{NetDb, diagnostics::Member};
 use netnode_api::doctor::Cause;
 use netnode_kernel::HostChanges;
 use netnode_plan::{host::tunnels::TunnelPolicy, wireguard::neighbour_inside};

@@ -95,7 +95,7 @@ impl Task {
         status: watch::Sender<AllocatorStatus>,
     ) -> Result<Self, StartError> {
         // Every node is attached to the cluster network for as long as it runs.
-        let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+        let network = db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(RANGES, Lifetime::Cluster)?;
         let events = db.events().await?;
         let requests = db.serve(RANGES).await?;

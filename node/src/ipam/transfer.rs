@@ -103,7 +103,7 @@ impl Ipam {
     /// Stops allocating, and hands all ranges over to live nodes that are not leaving.
     pub(crate) async fn hand_over(&self) -> Result<Handover, Stopped> {
         let begun = Instant::now();
-        let network = self.db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+        let network = self.db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         self.announce_departure(&network).await;
         let (held, _) = self.leave().await?;
         loop {

@@ -34,9 +34,7 @@ pub(crate) mod traces;
 use std::{collections::BTreeSet, sync::Arc};
 
 use ipnet::IpNet;
-use netdb::{
-    CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, Stopped, Table, WriteError, WriteRefused,
-};
+use netdb::{CLUSTER_NETWORK, Filter, Lifetime, Name, NetDb, RowError, Stopped, Table};
 use netnode_plan::{
     host::mesh,
     host::tunnels::TunnelPolicy,
@@ -109,7 +107,7 @@ impl Networks {
         settings: &Settings,
         policy: watch::Receiver<TunnelPolicy>,
     ) -> Result<Self, StartError> {
-        let network = db.network(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
+        let network = db.network_unsynced(CLUSTER_NETWORK).await?.ok_or(Stopped)?;
         let table = network.table(NETWORKS, Lifetime::Cluster)?;
         tasks::stateless("the feature advertiser", db, compat::advertise);
         let ipam = Ipam::start(db, settings.to_ring_config()).await?;
@@ -284,7 +282,7 @@ impl Networks {
         }
         match self.table.delete(id.0).await {
             // A concurrent request has removed the network.
-            Err(WriteError::Refused(WriteRefused::NotFound)) => {
+            Err(RowError::NotFound) => {
                 return Err(FindError::Unknown { kind: "network", text: text.to_owned() }.into());
             }
             deleted => deleted.map(drop)?,

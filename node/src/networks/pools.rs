@@ -4,7 +4,7 @@
 use std::{net::Ipv4Addr, time::Duration};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use netdb::{ClusterId, Entry, Lifetime, Network, NodeId, Table, WriteError, WriteRefused};
+use netdb::{ClusterId, Entry, Lifetime, Network, NodeId, RowError, Table};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     numbers::spaces::SpaceId,
@@ -152,8 +152,8 @@ async fn publish(table: Table, pools: Pools) {
         let mut retry = Retry::every(RETRY_DELAY);
         while retry.next().await {
             let created = match table.create(key, records::encode(&pool)).await {
-                Err(WriteError::Refused(WriteRefused::Exists)) => Ok(()),
-                Err(WriteError::Stopped(_)) => return,
+                Err(RowError::Exists) => Ok(()),
+                Err(RowError::Stopped(_)) => return,
                 created => created.map(drop),
             };
             if PUBLISH.check(created).is_some() {

@@ -63,8 +63,10 @@ pub(crate) fn name_of(network: NetworkId) -> Result<Name, NameError> {
 /// Joins a scope if necessary, even if the disk is full. The node saves its membership later. A crash before that loses
 /// nothing, because the daemon joins the scopes of its saved endpoints at every start.
 pub(crate) async fn attach(db: &NetDb, scope: &Name) -> Result<Network, AttachError> {
-    match db.ensure_attached(scope.as_str()).await {
-        Err(error @ AttachError::NotDurable(_)) => db.network(scope.as_str()).await?.ok_or(error),
+    match db.attach_unsynced(scope.as_str()).await {
+        Err(error @ AttachError::NotDurable(_)) => {
+            db.network_unsynced(scope.as_str()).await?.ok_or(error)
+        }
         attached => attached,
     }
 }
@@ -86,7 +88,7 @@ impl Scopes {
 
     /// Returns a network's gossip scope, if this node has joined it.
     pub(crate) async fn get(&self, network: NetworkId) -> Result<Option<Network>, JoinScopeError> {
-        Ok(self.db.network(name_of(network)?.as_str()).await?)
+        Ok(self.db.network_unsynced(name_of(network)?.as_str()).await?)
     }
 
     /// Joins a network's gossip scope if necessary, and waits for its rows. The allocator needs these rows to know

@@ -49,7 +49,7 @@ use std::{
     sync::Arc,
 };
 
-use netdb::{JoinerQuestions, Member, NetDb, NodeId, Requests, Table};
+use netdb::{JoinerQuestions, NetDb, NodeId, Requests, Table, diagnostics::Member};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::tunnels::TunnelPolicy,

@@ -286,11 +286,14 @@ impl World {
             Err(refusal) => return Ok(Err(refusal.to_string())),
         };
         let value = (operation != Operation::Delete).then(|| Arc::clone(&write.value));
-        let issued = Issued { dot: receipt.dot, at: receipt.at, value, over, acknowledged: false };
+        let issued =
+            Issued { dot: receipt.version(), at: receipt.at, value, over, acknowledged: false };
         self.ledger.issued(host, write.network, row, issued, receipt.commit);
         self.note(format_args!(
             "write     n{host} {operation:?} {}/{}/{key} {:?}",
-            table.network, table.table, receipt.dot
+            table.network,
+            table.table,
+            receipt.version()
         ));
         self.drain(host)?;
         Ok(Ok(receipt))

@@ -44,18 +44,16 @@ pub(crate) const LANE: Lane = Lane {
     run: |shell| check(shell).map(|()| Verdict::Passed),
 };
 
-/// The manual links to [`LIST`], which includes the hidden items.
+/// The manual links to [`LIST`].
 const NETDB: Library = Library {
     crates: &["netdb"],
     inner_crates: &["netdb_core", "netdb_gossip", "netdb_gossip_core"],
-    protects_hidden_items: true,
     may_gain_members: false,
 };
 /// The manual refers to `cargo doc`, and says that the control API may gain fields and values.
 const CLIENT: Library = Library {
     crates: &["netnode_api", "netnode_values"],
     inner_crates: &["netnode_fix"],
-    protects_hidden_items: false,
     may_gain_members: true,
 };
 const CHANGELOG: &str = "CHANGELOG.md";

@@ -243,13 +243,24 @@ pub struct Write {
 /// Confirms that a write was applied locally and queued for the peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The write's unique ID.
-    pub dot: Dot,
+    version: Dot,
     /// The write's stamp, microseconds since the Unix epoch.
     pub at: u64,
     /// For `Cluster` rows, the ID of the disk commit that stores the write. Acknowledge the write to the caller only
     /// once that commit is durable.
     pub commit: Option<u64>,
+}
+
+impl Receipt {
+    /// A receipt for a write with this version, stamp and commit.
+    pub fn new(version: Dot, at: u64, commit: Option<u64>) -> Self {
+        Self { version, at, commit }
+    }
+
+    /// The version that the row has after the write, which is also the write's unique ID.
+    pub fn version(&self) -> Dot {
+        self.version
+    }
 }
 
 /// Why a write was refused; nothing changed.

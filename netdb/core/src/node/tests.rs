@@ -451,7 +451,7 @@ fn a_superseded_row_is_kept_until_its_replacement_arrives() {
     net.attach_all();
     let receipt = net.write(0, Lifetime::Cluster, "k", Operation::Create, b"1").unwrap();
     net.run(Duration::from_secs(3));
-    let (network, dot) = (name("net"), receipt.dot);
+    let (network, dot) = (name("net"), receipt.version());
     let replacement = Dot { sequence: dot.sequence + 1, ..dot };
     let from = net.id(0);
     for (by, rows) in [(Some(replacement), 1), (Some(dot), 0)] {

@@ -43,6 +43,7 @@ impl<T> Pending<T> {
         Poll::Ready(None)
     }
 
+    #[cfg(any(feature = "json", feature = "unstable"))]
     pub(crate) fn take(&mut self) -> Option<T> {
         None
     }

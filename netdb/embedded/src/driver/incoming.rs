@@ -62,8 +62,18 @@ impl Driver {
                 return;
             }
         }
+        #[cfg(feature = "unstable")]
         if let Some(body) = joiners::body(&request) {
-            return joiners::dispatch(self.joiners.as_ref(), identity.node_id(), body, reply);
+            return joiners::queue::dispatch(
+                self.joiners.as_ref(),
+                identity.node_id(),
+                body,
+                reply,
+            );
+        }
+        #[cfg(not(feature = "unstable"))]
+        if joiners::body(&request).is_some() {
+            return drop(reply.send(Err(joiners::unhandled())));
         }
         self.change_durably(
             reply,

@@ -77,6 +77,7 @@ impl Driver {
         }
     }
 
+    #[cfg(feature = "unstable")]
     pub(crate) fn pending_query_count(&self) -> usize {
         self.questions.open.len()
     }

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use netdb_core::node::MemberState;
+use netdb_core::node::{CLUSTER_NETWORK, MemberState};
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
@@ -63,6 +63,8 @@ pub(crate) struct ReplicaState {
     pub(crate) ip_version: Option<IpVersion>,
     /// Whether the replica started as the only member despite its peer list, and has not caught up with a peer since.
     awaits_first_peer: bool,
+    /// Whether it also has no rows, and the application hasn't declared it the first replica.
+    is_new: bool,
     /// The nodes that the application declared lost.
     lost: BTreeSet<NodeId>,
     /// The failed members that count as replaced, because a live member has the same name.
@@ -85,6 +87,7 @@ impl ReplicaState {
             lost,
             replaced,
             awaits_first_peer: false,
+            is_new: false,
             _discovery: discovery,
         }
     }
@@ -96,12 +99,16 @@ impl Driver {
         let Some(replica) = &mut self.replica else { return };
         let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
         replica.awaits_first_peer = members.count() <= 1;
+        let has_rows = |it: &NetworkInfo| {
+            it.name.as_str() != CLUSTER_NETWORK && it.entries + it.tombstones > 0
+        };
+        replica.is_new = replica.awaits_first_peer && !self.node.networks().iter().any(has_rows);
         self.review_expected_merge();
     }
 
     pub(crate) fn mark_caught_up(&mut self) {
         let Some(replica) = &mut self.replica else { return };
-        replica.awaits_first_peer = false;
+        (replica.awaits_first_peer, replica.is_new) = (false, false);
         self.review_expected_merge();
     }
 
@@ -128,6 +135,16 @@ impl Driver {
         self.replica.as_ref().is_some_and(|replica| replica.awaits_first_peer)
     }
 
+    pub(crate) fn is_new_replica(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.is_new)
+    }
+
+    pub(crate) fn start_alone(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.is_new = false;
+        }
+    }
+
     pub(crate) fn network(&self, name: &Name) -> Option<NetworkInfo> {
         self.node.network(name).map(|info| self.with_alone(info))
     }
@@ -140,6 +157,7 @@ impl Driver {
         NetworkInfo { alone: info.alone || self.awaits_first_peer(), ..info }
     }
 
+    #[cfg(feature = "unstable")]
     pub(crate) fn set_lost(&mut self, mut nodes: BTreeSet<NodeId>) {
         if let Some(replica) = &mut self.replica {
             replica.lost.clone_from(&nodes);

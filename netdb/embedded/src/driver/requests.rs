@@ -6,69 +6,28 @@
 use std::time::Duration;
 
 use netdb_core::{
-    entry::{Dot, Lifetime},
-    node::{CLUSTER_NETWORK, Node, Receipt, WatchId, Write, WriteError as Refused},
-    view::{Event, Filter},
+    entry::Lifetime,
+    node::{CLUSTER_NETWORK, Node, Receipt, WatchId, Write},
+    view::Filter,
 };
 use netdb_gossip_core::{identity::Name, time::Now};
 
-use super::{Driver, SyncError, WriterId};
+use super::{Condition, Driver, SyncError, WriterId};
 use crate::{
-    info::Queues,
-    reply::{Reply, Stopped},
-    storage::StorageError,
-    watch::EventReceiver,
+    info::Queues, reply::Reply, row_error::RowError, storage::StorageError, watch::EventReceiver,
 };
 
 /// The maximum number of writes that are deferred while the node stores a new generation number on disk. Additional
 /// writes are rejected.
 const MAX_DEFERRED_WRITES: usize = 1024;
 
-/// Why a write was not acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WriteError {
-    /// The node rejected the write. Nothing changed.
-    #[error(transparent)]
-    Refused(#[from] Refused),
-    /// The disk is failing, and a `Cluster` row has to be stored; nothing changed. Write again when
-    /// [`NetDb::info`](crate::NetDb::info) reports healthy storage.
-    #[error("the write was rejected because the disk is not writable: {0}")]
-    Storage(StorageError),
-    /// The write was made and peers may have it, but the disk failed before it was stored. The node
-    /// keeps trying; writing it again does no harm.
-    #[error("the write was applied, but is not saved to disk yet: {error}")]
-    NotDurable {
-        /// The receipt of the applied write.
-        receipt: Receipt,
-        /// The disk's error.
-        error: StorageError,
-    },
-    /// The node was stopped, possibly after making the write.
-    #[error(transparent)]
-    Stopped(#[from] Stopped),
-}
-
 /// A caller's write that has not been applied yet.
 pub(crate) struct WriteRequest {
     pub(crate) writer: WriterId,
     pub(crate) write: Write,
-    /// Boxed, so that unconditional writes stay small in the queues.
-    pub(crate) precondition: Option<Box<Precondition>>,
+    pub(crate) condition: Condition,
     pub(crate) ttl: Option<Duration>,
-    pub(crate) reply: Reply<Result<Receipt, WriteError>>,
-}
-
-/// The version that a row must have when a write is applied. `None` requires that the row doesn't exist.
-pub(crate) struct Precondition(pub(crate) Option<Dot>);
-
-impl Precondition {
-    fn check(&self, current: Option<Dot>) -> Result<(), Refused> {
-        match current {
-            _ if current == self.0 => Ok(()),
-            Some(_) => Err(Refused::Exists),
-            None => Err(Refused::NotFound),
-        }
-    }
+    pub(crate) reply: Reply<Result<Receipt, RowError>>,
 }
 
 impl Driver {
@@ -82,18 +41,18 @@ impl Driver {
         if request.write.lifetime == Lifetime::Cluster
             && let Some(error) = self.storage_error()
         {
-            let _ = request.reply.send(Err(WriteError::Storage(error)));
+            let _ = request.reply.send(Err(RowError::Storage(error)));
             return;
         }
         match self.apply_write(&request) {
-            Err(Refused::Starting)
+            Err(RowError::Starting)
                 if self.disk.failure().is_none()
                     && self.deferred_writes.len() < MAX_DEFERRED_WRITES =>
             {
                 self.deferred_writes.push(request);
             }
             Err(refused) => {
-                let _ = request.reply.send(Err(WriteError::Refused(refused)));
+                let _ = request.reply.send(Err(refused));
             }
             Ok(receipt) => match receipt.commit {
                 None => {
@@ -102,21 +61,19 @@ impl Driver {
                 Some(id) => self.acks.add(id, move |durable| {
                     let answer = durable
                         .map(|()| receipt)
-                        .map_err(|error| WriteError::NotDurable { receipt, error });
+                        .map_err(|error| RowError::NotDurable { receipt, error });
                     let _ = request.reply.send(answer);
                 }),
             },
         }
     }
 
-    /// Checks the precondition and writes the row in one step, so that no other write can come between.
-    fn apply_write(&mut self, request: &WriteRequest) -> Result<Receipt, Refused> {
-        let WriteRequest { writer, write, precondition, ttl, .. } = request;
-        if let Some(precondition) = precondition {
-            precondition.check(self.node.version_before(write)?)?;
-        }
+    /// Checks the condition and writes the row in one step, so that no other write can come between.
+    fn apply_write(&mut self, request: &WriteRequest) -> Result<Receipt, RowError> {
+        let WriteRequest { writer, write, condition, ttl, .. } = request;
+        condition.check(&self.node, write)?;
         let now = self.now();
-        let receipt = self.node.write(now, write)?;
+        let receipt = self.node.write(now, write).map_err(RowError::refused)?;
         match ttl {
             Some(ttl) => self.expiries.set(write, *writer, now.mono + *ttl),
             None => self.expiries.cancel(write),
@@ -173,7 +130,8 @@ impl Driver {
 
     /// Returns the number of events sent to the watch's channel so far, and drains the events that are still
     /// in the core.
-    pub(crate) fn drain_watch(&mut self, id: WatchId) -> (u64, Vec<Event>) {
+    #[cfg(any(feature = "json", feature = "unstable"))]
+    pub(crate) fn drain_watch(&mut self, id: WatchId) -> (u64, Vec<crate::Event>) {
         self.watches.drain_pending(&mut self.node, id)
     }
 
@@ -181,6 +139,7 @@ impl Driver {
         self.watches.len()
     }
 
+    #[cfg(feature = "unstable")]
     pub(crate) fn watch_events(&self) -> u64 {
         self.watches.delivered()
     }

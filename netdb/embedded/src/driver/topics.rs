@@ -20,7 +20,7 @@ pub const MAX_TOPICS: usize = 64;
 pub enum AskError {
     /// The topic is not a valid name. Nothing was sent.
     #[error("invalid topic name: {0}")]
-    Topic(#[from] NameError),
+    Topic(NameError),
     /// The request was not sent.
     #[error(transparent)]
     NotSent(#[from] RequestError),
@@ -32,12 +32,18 @@ pub enum AskError {
     Stopped(#[from] Stopped),
 }
 
+impl From<NameError> for AskError {
+    fn from(error: NameError) -> Self {
+        Self::Topic(error)
+    }
+}
+
 /// Why a handler could not be registered for a topic.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ServeError {
     /// The topic is not a valid name.
     #[error("invalid topic name: {0}")]
-    Topic(#[from] NameError),
+    Topic(NameError),
     /// The topic already has a handler.
     #[error("topic {0} already has a handler")]
     Served(Name),
@@ -47,6 +53,12 @@ pub enum ServeError {
     /// The node was stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+}
+
+impl From<NameError> for ServeError {
+    fn from(error: NameError) -> Self {
+        Self::Topic(error)
+    }
 }
 
 /// A request that is queued for the handler of its topic.

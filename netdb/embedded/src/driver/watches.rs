@@ -73,6 +73,7 @@ impl Watches {
 
     /// Returns the number of events sent to the watch's channel so far, and drains the events that are still
     /// in the core.
+    #[cfg(any(feature = "json", feature = "unstable"))]
     pub(crate) fn drain_pending(&mut self, node: &mut Node, id: WatchId) -> (u64, Vec<Event>) {
         let Some(OpenWatch { sent, .. }) = self.open.get(&id) else { return (0, Vec::new()) };
         let rest: Vec<Event> = std::iter::from_fn(|| node.poll_watch(id)).collect();
@@ -130,6 +131,7 @@ impl Watches {
         self.open.len()
     }
 
+    #[cfg(feature = "unstable")]
     pub(crate) fn delivered(&self) -> u64 {
         self.delivered
     }

@@ -72,7 +72,7 @@ pub(super) struct Discovery {
 
 impl Discovery {
     pub(super) fn new(db: &NetDb, token: Token) -> Self {
-        let (identity, name) = (db.identity().clone(), db.name().clone());
+        let (identity, name) = (db.shared.identity.clone(), db.name().clone());
         Self { node: Arc::downgrade(&db.shared), identity, name, token, listen: db.local_addr() }
     }
 
@@ -191,7 +191,7 @@ impl Discovery {
                 PeerError::NotAReplica(addr)
             }
             JoinAttemptError::NotReached(_) => PeerError::Unreachable(addr, ErrorKind::TimedOut),
-            JoinAttemptError::Connect { source, .. } => PeerError::Unreachable(addr, source.kind()),
+            JoinAttemptError::Connect { error, .. } => PeerError::Unreachable(addr, error.kind()),
             error => other(error),
         })?;
         let Some(welcome) = welcome else { return Ok(self.identity.node_id()) };

@@ -13,8 +13,8 @@ use std::{
 
 use crate::cluster::{config, until, value};
 use netdb::{
-    Farewell, Lifetime, NetDb, OpenError, StateDirError, StorageError, StorageState, Table,
-    WriteError,
+    Farewell, Lifetime, NetDb, OpenError, RowError, StateDirError, StorageError, StorageState,
+    Table,
 };
 
 /// The environment variable that passes the path of the mounted disk to the child process.
@@ -117,18 +117,18 @@ async fn child_on_a_full_disk() {
     };
     let cause = match &error {
         // This write was applied in memory, and will be stored when the disk recovers, so expect its key later.
-        WriteError::NotDurable { error: cause, .. } => {
+        RowError::NotDurable { error: cause, .. } => {
             acknowledged.push(format!("k{}", acknowledged.len()));
             cause
         }
         // An internal write of the node hit the full disk first, so this write was rejected without being applied.
-        WriteError::Storage(cause) => cause,
+        RowError::Storage(cause) => cause,
         _ => panic!("{error}"),
     };
     assert!(matches!(cause, StorageError::DiskFull(_)), "{error}");
     assert!(is_failing(&db, |error| matches!(error, StorageError::DiskFull(_))).await);
     let refused = shared.create("refused", "v").await.unwrap_err();
-    assert!(matches!(refused, WriteError::Storage(StorageError::DiskFull(_))), "{refused}");
+    assert!(matches!(refused, RowError::Storage(StorageError::DiskFull(_))), "{refused}");
     assert!(value(&shared, "refused").await.is_none(), "refused means that nothing changed");
     mine.create("k", "v").await.expect("what needs no disk goes on");
     fs::remove_file(&filler).unwrap();

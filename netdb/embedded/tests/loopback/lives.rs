@@ -12,7 +12,7 @@ use crate::{
 use futures_util::FutureExt;
 use netdb::{
     Config, Farewell, InitError, JoinAttemptError, JoinError, Lifetime, NetDb, OpenError,
-    OpenOrJoinError, StateDirError, Stopped, StorageError, StorageState, WriteError,
+    OpenOrJoinError, RowError, StateDirError, Stopped, StorageError, StorageState,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,11 +33,12 @@ async fn a_restart_keeps_cluster_rows_and_networks_and_watchers_on_peers_see_no_
     cluster.restart(0, Farewell::Restarting).await;
     let node = &cluster.nodes[0];
     assert!(node.info().await.unwrap().node.member.generation > generation);
-    let network = node.network("web").await.unwrap().expect("attached from before");
+    let network = node.network_unsynced("web").await.unwrap().expect("attached from before");
     let shared = network.table("shared", Lifetime::Cluster).unwrap();
     assert_eq!(value(&shared, "k").await.as_deref(), Some("v"));
     let mine = network.table("mine", Lifetime::Owner).unwrap();
     assert_eq!(mine.list("").await.unwrap().len(), 0, "in memory only");
+    node.attach("web").await.unwrap();
     mine.create("k", "v").await.unwrap();
     network.mark_complete().await.unwrap();
     mine.create("last", "v").await.unwrap();
@@ -90,7 +91,7 @@ async fn stop_affects_every_handle_and_releases_the_port_and_directory() {
     assert_eq!(short(&next(&mut watch).await), ".");
     db.stop(Farewell::Restarting).await.unwrap();
     db.stop(Farewell::Restarting).await.expect("stopping twice is no error");
-    assert_eq!(table.create("k", "v").await, Err(WriteError::Stopped(Stopped)));
+    assert_eq!(table.create("k", "v").await, Err(RowError::Stopped(Stopped)));
     assert_eq!(db.members().await.unwrap_err(), Stopped);
     assert!(watch.next().await.is_none());
     while events.next().await != Err(netdb::EventsError::Stopped(Stopped)) {}
@@ -143,7 +144,7 @@ async fn a_cancelled_stop_or_leave_still_ends_the_node() {
 }
 
 #[test]
-fn released_errors_return_their_cause_as_their_source() {
+fn an_error_prints_its_cause_once() {
     let name = || netdb::Name::new("").unwrap_err();
     let io = || std::io::Error::other("the cause");
     let address = ([127, 0, 0, 1], 1).into();
@@ -152,11 +153,11 @@ fn released_errors_return_their_cause_as_their_source() {
         netdb::AskError::from(name()).into(),
         netdb::ServeError::from(name()).into(),
         netdb::StopError::from(StorageError::DiskFull("file".into())).into(),
-        netdb::BindError::Other { address, protocol: "UDP", source: io() }.into(),
-        JoinAttemptError::Connect { addr: address, source: io() }.into(),
+        netdb::BindError::Other { address, protocol: "UDP", error: io() }.into(),
+        JoinAttemptError::Connect { addr: address, error: io() }.into(),
     ];
     for error in errors {
-        assert!(error.source().is_some(), "{error}");
+        assert_eq!(format!("{error:#}"), error.to_string());
     }
 }
 

@@ -13,6 +13,8 @@ mod impostor;
 #[cfg(target_os = "linux")]
 mod ipv6;
 mod kill;
+#[cfg(feature = "json")]
+mod leases;
 mod lives;
 mod memory;
 #[cfg(feature = "json")]

@@ -24,7 +24,7 @@ use crate::{
 pub(crate) const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Addresses that no other test uses. The ports are below the system's ephemeral port range.
-fn addresses<const N: usize>() -> [SocketAddr; N] {
+pub(crate) fn addresses<const N: usize>() -> [SocketAddr; N] {
     static NEXT_PORT: AtomicU16 = AtomicU16::new(12_000);
     let ip = in_memory(0).listen.ip();
     std::array::from_fn(|_| SocketAddr::new(ip, NEXT_PORT.fetch_add(1, Ordering::Relaxed)))
@@ -110,10 +110,12 @@ async fn two_replicas_that_never_ran_together_keep_the_rows_of_both() {
     let (dir, peers) = (tempfile::tempdir().unwrap(), addresses::<2>());
     let start = |i| open(config(dir.path(), i), peers[i], &peers);
     let first = start(0).await;
+    first.start_alone().await.unwrap();
     table(&first).await.upsert("first", "1").await.unwrap();
     table(&first).await.upsert("both", "earlier").await.unwrap();
     first.stop(Farewell::ShuttingDown).await.unwrap();
     let second = start(1).await;
+    second.start_alone().await.unwrap();
     table(&second).await.upsert("both", "later").await.unwrap();
     until("a report", async || second.unreached_peers().await.unwrap().len() == 1).await;
 
@@ -176,6 +178,7 @@ async fn in_memory_replicas_rejoin_with_the_shared_secret_after_the_token_is_rot
 async fn an_in_memory_replica_delivers_its_last_write_to_a_peer_before_stopping() {
     let peers = addresses::<2>();
     let stable = open(in_memory(0), peers[0], &peers).await;
+    stable.start_alone().await.unwrap();
     let rows = table(&stable).await;
     let brief = open(in_memory(1), peers[1], &peers).await;
     table(&brief).await.upsert("k", "1").await.unwrap();
@@ -328,7 +331,7 @@ async fn a_replica_that_reached_no_peer_is_alone_until_it_holds_the_rows_of_a_pe
         table(&old).await.upsert("limit", "chosen").await.unwrap();
         assert_eq!(old.health().await.unwrap(), []);
         let new = open(in_memory(1), second, &[mapped]).await;
-        let shop = new.ensure_attached("shop").await.unwrap();
+        let shop = new.attach_unsynced("shop").await.unwrap();
         soon("the sync", shop.wait_synced()).await.unwrap();
         assert!(new.networks().await.unwrap().iter().all(|info| info.alone));
         let unreached = HealthProblem::Peer(mapped.to_string(), PeerError::NotRunning(mapped));

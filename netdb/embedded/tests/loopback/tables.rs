@@ -4,8 +4,8 @@ use crate::cluster::{
     BOTH, Cluster, attach_all, next, short, soon, text, until, until_value, value,
 };
 use netdb::{
-    AttachError, AttachRefused, Farewell, Filter, Lifetime, MAX_KEY, MAX_VALUE, MAX_WATCHES,
-    SyncError, WatchError, WriteError, WriteRefused,
+    AttachError, Farewell, Filter, Lifetime, MAX_KEY, MAX_VALUE, MAX_WATCHES, RowError, SyncError,
+    WatchError,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,28 +70,23 @@ async fn refused_writes_give_a_reason_and_change_nothing() {
     let cluster = Cluster::start(1).await;
     let network = cluster.nodes[0].attach("web").await.unwrap();
     let table = network.table("t", Lifetime::Cluster).unwrap();
-    let refused = |result: Result<netdb::Receipt, WriteError>| match result {
-        Err(WriteError::Refused(refused)) => refused,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(refused(table.update("k", "v").await), WriteRefused::NotFound);
-    assert_eq!(refused(table.delete("k").await), WriteRefused::NotFound);
+    let refused = |result: Result<netdb::Receipt, RowError>| result.unwrap_err();
+    assert_eq!(refused(table.update("k", "v").await), RowError::NotFound);
+    assert_eq!(refused(table.delete("k").await), RowError::NotFound);
     table.create("k", "v").await.unwrap();
-    assert_eq!(refused(table.create("k", "w").await), WriteRefused::Exists);
+    assert_eq!(refused(table.create("k", "w").await), RowError::Exists);
     assert_eq!(value(&table, "k").await.as_deref(), Some("v"));
-    assert_eq!(refused(table.create("", "v").await), WriteRefused::KeyLength(0));
+    assert_eq!(refused(table.create("", "v").await), RowError::KeyLength(0));
     let key = "k".repeat(MAX_KEY);
     table.create(&key, "v").await.unwrap();
-    assert_eq!(refused(table.create(key + "k", "v").await), WriteRefused::KeyLength(MAX_KEY + 1));
+    assert_eq!(refused(table.create(key + "k", "v").await), RowError::KeyLength(MAX_KEY + 1));
     let large = vec![b'v'; MAX_VALUE];
     table.create("large", &large).await.unwrap();
     let larger = vec![b'v'; MAX_VALUE + 1];
     let error = refused(table.create("larger", &larger).await);
-    assert_eq!(error, WriteRefused::ValueTooLarge(MAX_VALUE + 1));
+    assert_eq!(error, RowError::ValueTooLarge(MAX_VALUE + 1));
     assert!(network.table("no/name", Lifetime::Owner).is_err());
-    let again = cluster.nodes[0].attach("web").await.unwrap_err();
-    assert!(matches!(again, AttachError::Refused(AttachRefused::Attached(_))), "{again}");
-    cluster.nodes[0].ensure_attached("web").await.unwrap();
+    cluster.nodes[0].attach("web").await.unwrap();
     assert!(matches!(cluster.nodes[0].attach("a b").await, Err(AttachError::Name(_))));
     cluster.stop().await;
 }
@@ -248,10 +243,10 @@ async fn watchers_get_owner_left_when_an_owner_leaves_the_cluster() {
     let networks = attach_all(&cluster.nodes, "web").await;
     let [here, there] = [0, 1].map(|i| networks[i].table("t", Lifetime::Owner).unwrap());
     for (table, value) in [(&here, "1"), (&there, "2")] {
-        table.create("k", value).await.unwrap();
+        table.own().create("k", value).await.unwrap();
     }
     until("both rows", async || here.get("k").await.unwrap().len() == 2).await;
-    let own = here.get_one("k").await.unwrap().unwrap();
+    let own = here.own().get_one("k").await.unwrap().unwrap();
     assert_eq!((own.key(), own.value()), (&b"k"[..], &b"1"[..]));
     assert_eq!(own.owner(), Some(cluster.nodes[0].id()));
     let mut watch = here.watch().await.unwrap();

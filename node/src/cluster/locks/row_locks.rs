@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netdb::{Entry, MemberState, NetDb, NodeId, Receipt, ServeError, Stopped, WriteError};
+use netdb::{Entry, MemberState, NetDb, NodeId, Receipt, RowError, ServeError, Stopped};
 
 use crate::{
     cluster::{
@@ -64,7 +64,7 @@ impl From<&Entry> for Stamp {
 
 impl From<Receipt> for Stamp {
     fn from(receipt: Receipt) -> Self {
-        Self { at: receipt.at, writer: receipt.dot.writer.node }
+        Self { at: receipt.at, writer: receipt.version().writer.node }
     }
 }
 
@@ -91,11 +91,8 @@ pub(crate) struct RowLock {
 impl RowLock {
     /// Records the result of the write made under this lock. A write that is not yet durable counts, because
     /// it is already being replicated.
-    pub(crate) fn record_write(
-        &mut self,
-        done: Result<Receipt, WriteError>,
-    ) -> Result<(), WriteError> {
-        if let Ok(receipt) | Err(WriteError::NotDurable { receipt, .. }) = &done {
+    pub(crate) fn record_write(&mut self, done: Result<Receipt, RowError>) -> Result<(), RowError> {
+        if let Ok(receipt) | Err(RowError::NotDurable { receipt, .. }) = &done {
             self.written = Some((*receipt).into());
         }
         done.map(drop)

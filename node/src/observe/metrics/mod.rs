@@ -130,7 +130,7 @@ enum ValueSource {
     /// A value for each set of labels.
     Each(fn(&Snapshot) -> Vec<LabelledValue>),
     /// A histogram.
-    Times(fn(&Snapshot) -> netdb::Times),
+    Times(fn(&Snapshot) -> netdb::diagnostics::Times),
 }
 
 /// One sample: the label values in declaration order, and the metric's value.

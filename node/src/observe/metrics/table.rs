@@ -4,7 +4,10 @@
 //! come from small fixed sets or be network names, of which a node has few. Never use the names of members, tables or
 //! keys as label values.
 
-use netdb::{MemberState, RotationStep, StorageState, Tallies, Tally};
+use netdb::{
+    MemberState, RotationStep, StorageState,
+    diagnostics::{Tallies, Tally},
+};
 use netnode_plan::numbers::usage::Level;
 
 use super::{Kind, LabelledValue, Metric, MetricValue, Snapshot, ValueSource};

@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 
 use netdb::{
-    ClusterId, DropReason, Drops, Generation, GossipStats, KeyId, KeyInfo, LinkStats, Member,
-    MemberState, MembershipStats, MessageKind, Name, NodeId, NodeInfo, NodeStats, Queues,
-    RotationStep, StorageState, StorageStats, Tallies, Times, TransportStats,
+    ClusterId, Generation, KeyId, KeyInfo, MemberState, Name, NodeId, NodeInfo, Queues,
+    RotationStep, StorageState, StorageStats,
+    diagnostics::{
+        DropReason, Drops, GossipStats, LinkStats, Member, MembershipStats, MessageKind, NodeStats,
+        Tallies, Times, TransportStats,
+    },
 };
 use netdb_tests::metrics;
 use netnode_api::metrics::Sample;

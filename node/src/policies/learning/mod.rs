@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use netdb::{NetDb, Row, Stopped, Table, WriteError};
+use netdb::{NetDb, Row, RowError, Stopped, Table};
 use netnode_plan::learned::{Fact, Subject};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
@@ -99,7 +99,7 @@ impl Learning {
         &self,
         network: &str,
         duration: Duration,
-    ) -> Result<Option<Session>, WriteError> {
+    ) -> Result<Option<Session>, RowError> {
         let _changing = self.change_lock.lock().await;
         let (now_us, before) =
             (clock::now_us(&self.db).await, self.sessions().await?.remove(network));
@@ -152,14 +152,14 @@ impl Learning {
         &self,
         (network, session): (&str, Session),
         row: (&Subject, &Fact),
-    ) -> Result<(), WriteError> {
+    ) -> Result<(), RowError> {
         let value = rpc::to_json(&row);
         let key = format!("{}{:016x}", prefix(network, session), SipHasher13::new().hash(&value));
         self.observations.upsert(key, value).await.map(drop)
     }
 
     /// Deletes expired sessions, and the observations of expired or replaced sessions.
-    async fn remove_expired(&self) -> Result<(), WriteError> {
+    async fn remove_expired(&self) -> Result<(), RowError> {
         let (now_us, sessions) = (clock::now_us(&self.db).await, self.sessions().await?);
         let has_expired = |end_us: u64| end_us.saturating_add(RETENTION_US) < now_us;
         let is_stale = |row: &Row| {

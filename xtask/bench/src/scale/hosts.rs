@@ -182,7 +182,7 @@ impl Generator {
         writer.send_in_bulk(now(), &network);
         let entry = if write.operation == Operation::Delete {
             let row = RowKey::of(&write.table, write.lifetime, &write.key, id);
-            let entry = Arc::new(Entry::new(row, receipt.dot, receipt.at, None));
+            let entry = Arc::new(Entry::new(row, receipt.version(), receipt.at, None));
             writer.sign_for(&network, &entry);
             entry
         } else {

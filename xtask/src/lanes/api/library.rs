@@ -17,14 +17,12 @@ use anyhow::Result;
 use self::rustdoc::{Crate, Declaration};
 use super::surface::Surface;
 
-/// A library, and how much of it is promised.
+/// A library, and how much of it is promised. Items with `#[doc(hidden)]` never are.
 pub(super) struct Library {
     /// The crates that programs use.
     pub(super) crates: &'static [&'static str],
     /// The crates of which only the re-exported items count.
     pub(super) inner_crates: &'static [&'static str],
-    /// Whether items with `#[doc(hidden)]` count.
-    pub(super) protects_hidden_items: bool,
     /// Whether a type without `#[non_exhaustive]` may gain fields and variants.
     pub(super) may_gain_members: bool,
 }
@@ -54,7 +52,7 @@ impl Library {
             for name in names {
                 all.extend(Crate::read(docs, name)?.declarations());
             }
-            all.retain(|it| self.protects_hidden_items || !it.is_hidden);
+            all.retain(|it| !it.is_hidden);
             Ok(all)
         };
         let (mut items, mut inner) = (read(self.crates)?, read(self.inner_crates)?);

@@ -178,7 +178,7 @@ fn write(net: &mut Net, history: &mut History, node: usize, key: u8, operation: 
     if let Ok(receipt) = written {
         history.replaced.extend(before.map(|entry| entry.dot));
         let writes = history.writes.entry(key).or_default();
-        writes.insert(receipt.dot, operation != Operation::Delete);
+        writes.insert(receipt.version(), operation != Operation::Delete);
     }
 }
 

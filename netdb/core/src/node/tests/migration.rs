@@ -86,7 +86,8 @@ fn writes_after_the_migration_are_signed_and_replace_unsigned_rows() {
     let mut net = old_cluster();
     (0..3).for_each(|index| net.start(index));
     assert_whole(&mut net);
-    let dot = net.write(0, Lifetime::Cluster, "shared", Operation::Update, b"new").unwrap().dot;
+    let dot =
+        net.write(0, Lifetime::Cluster, "shared", Operation::Update, b"new").unwrap().version();
     net.until(SECOND, |net| net.dots(1)["shared"] == dot);
     let replica = &net.node(1).store.get(&name("net")).unwrap().replica;
     assert!(dot.writer.is_signing() && replica.dot(&dot).unwrap().is_signed());

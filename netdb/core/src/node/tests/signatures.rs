@@ -150,7 +150,7 @@ fn rows_that_a_malicious_peer_withholds_or_resurrects_are_repaired_from_their_ow
         // because it checks its rows against the owner's signed hash.
         net.cut.extend([(LIAR, OWNER), (OWNER, LIAR)]);
         net.call(LIAR, |node, now| {
-            node.falsify(now, &name("net"), &[hidden.dot, deletion.dot], &[deleted]);
+            node.falsify(now, &name("net"), &[hidden.version(), deletion.version()], &[deleted]);
         });
         fetch_from_liar(&mut net);
         assert_eq!(net.values(0), [(b"deleted".to_vec(), b"true".to_vec())]);

@@ -184,7 +184,7 @@ fn callers_of_caught_up_resume_in_the_same_order_with_the_same_seed() {
                 let seen = mirror.len();
                 mirror.caught_up().await.unwrap();
                 let receipt = table.upsert(format!("second/{task}"), &task).await.unwrap();
-                (seen, receipt.dot.sequence, start.elapsed())
+                (seen, receipt.version().sequence, start.elapsed())
             })
         });
         join_all(tasks).await.into_iter().map(Result::unwrap).collect::<Vec<_>>()

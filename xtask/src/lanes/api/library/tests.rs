@@ -22,12 +22,8 @@ const RELEASED: &str = "
     impl Drop for Id { fn drop(&mut self) {} }
     #[non_exhaustive] pub enum Error { Full(u8), #[non_exhaustive] Busy { since: u8 } }
     #[doc(hidden)] pub mod files { pub fn replace() {} }";
-const STRICT: Library = Library {
-    crates: &["outer"],
-    inner_crates: &["inner"],
-    protects_hidden_items: true,
-    may_gain_members: false,
-};
+const STRICT: Library =
+    Library { crates: &["outer"], inner_crates: &["inner"], may_gain_members: false };
 
 fn read(library: &Library, surface: &mut Surface, sources: &str) {
     let folder = tempfile::tempdir().unwrap();
@@ -51,10 +47,9 @@ fn read(library: &Library, surface: &mut Surface, sources: &str) {
 fn removed_and_changed_items_are_breaks() {
     let cases: &[(&str, &str, &[&str])] = &[
         ("pub fn get", "fn get", &["outer::Table::get"]),
-        ("pub fn raw", "fn raw", &["outer::Table::raw"]),
         ("open(_: Settings)", "open(_: &Settings)", &["outer::open"]),
         ("impl Drop for Id", "impl Id", &["outer::Id", "outer::Id::drop"]),
-        ("pub mod files", "mod files", &["outer::files"]),
+        ("pub fn get", "#[doc(hidden)] pub fn get", &["outer::Table::get"]),
         ("Settings, Message}", "Settings}", &["outer::Message"]),
         ("lan(_: u8)", "lan(_: u16)", &["outer::Settings::lan"]),
         ("Ping,", "", &["outer::Message::Ping"]),
@@ -92,7 +87,7 @@ fn additions_moves_and_changes_inside_inner_crates_are_not_breaks() {
 
 #[test]
 fn a_client_may_gain_members_and_lose_hidden_items() {
-    let client = Library { protects_hidden_items: false, may_gain_members: true, ..STRICT };
+    let client = Library { may_gain_members: true, ..STRICT };
     let cases: &[(&str, &str, &[&str])] = &[
         ("pub fn get", "#[doc(hidden)] pub fn get", &["outer::Table::get"]),
         ("pub fn raw", "fn raw", &[]),

@@ -4,8 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use netdb::{
-    DeleteReason, EventKind, Filter, Lifetime, Mirror, NetDb, Network, Table, Watch, WriteError,
-    WriteRefused,
+    DeleteReason, EventKind, Filter, Lifetime, Mirror, NetDb, Network, RowError, Table, Watch,
 };
 use tokio::time::sleep;
 
@@ -78,7 +77,7 @@ impl Program {
     pub(super) async fn start(db: NetDb, recorder: Recorder, bug: Option<Bug>) -> Self {
         let run = recorder.history().starts.len();
         let is_local = bug == Some(Bug::LocalTable) && db.name().as_str() == "node-0";
-        let network = db.ensure_attached(if is_local { "local" } else { "app" }).await.unwrap();
+        let network = db.attach_unsynced(if is_local { "local" } else { "app" }).await.unwrap();
         let open =
             |name| [Lifetime::Cluster, Lifetime::Owner].map(|it| network.table(name, it).unwrap());
         let tables = open("rows");
@@ -108,7 +107,7 @@ impl Program {
     pub(super) async fn write(&self, request: &Request) {
         let Request { lifetime, key, serial, kind } = request;
         let owner = (*lifetime == Lifetime::Owner).then(|| self.db.id());
-        let table = &self.tables[usize::from(owner.is_some())];
+        let table = &self.tables[usize::from(owner.is_some())].own();
         let replaced = table.get_one(key).await.unwrap().map(|row| Value::of(&row.entry).serial);
         let (time, value) = (self.recorder.now(), serial.to_string());
         let result = match kind {
@@ -122,7 +121,7 @@ impl Program {
             WriteKind::Plain | WriteKind::Expiring => Some(table.upsert(key, value).await),
         };
         let stamp = match result {
-            Some(Err(WriteError::Refused(WriteRefused::NotFound))) => return,
+            Some(Err(RowError::NotFound)) => return,
             result => result.map(|result| result.unwrap().at),
         };
         let write = Write {

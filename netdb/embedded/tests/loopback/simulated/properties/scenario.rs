@@ -304,7 +304,7 @@ impl Scenario {
             }
         });
         self.recorder.log("Restart node-0");
-        let network = self.cluster.restart(0).await.ensure_attached("app").await.unwrap();
+        let network = self.cluster.restart(0).await.attach_unsynced("app").await.unwrap();
         let has_returned = self.bug == Some(Bug::SkippedWait)
             || timeout(SYNC_TIMEOUT, network.wait_synced()).await.is_ok_and(|it| it.is_ok());
         let held = network.table("busy", Lifetime::Owner).unwrap().list("stable-").await.unwrap();
