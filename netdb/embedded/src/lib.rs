@@ -147,7 +147,7 @@ mod watch;
 
 pub use netdb_core::{
     config::{Config as Settings, InvalidConfig},
-    entry::{Dot, Entry, KeyBytes, Lifetime, MAX_KEY, MAX_VALUE, RowKey, Writer},
+    entry::{Dot, Entry, Lifetime, MAX_KEY, MAX_VALUE, RowKey},
     node::{
         AttachError as AttachRefused, CLUSTER_NETWORK, EvictError, EvictionsInfo, Farewell,
         JoinRejected, KeyInfo, KeysInfo, MAX_NETWORKS, MAX_REQUEST, MAX_REQUESTS, MAX_REQUESTS_TO,
@@ -208,6 +208,7 @@ pub use {
         lookup::lookup_host,
         rejoin::{RejoinError, Rejoiner},
     },
+    netdb_core::entry::{KeyBytes, Writer},
     netdb_core::node::{NoPredecessor, Roster, RosterEntry, TOKEN_LASTS, UPGRADE_SETTLE, WatchId},
     netdb_gossip_core::{
         address::may_name,

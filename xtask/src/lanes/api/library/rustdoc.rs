@@ -1,6 +1,10 @@
 //! Lists the public declarations of one crate. No other module may depend on the layout of rustdoc's JSON.
 
-use std::{collections::BTreeMap, fs, iter, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, iter,
+    path::Path,
+};
 
 use anyhow::{Context, Result};
 use public_api::{PublicApi, PublicItem};
@@ -44,7 +48,30 @@ impl<'a> Crate<'a> {
     }
 
     pub(super) fn declarations(&self) -> Vec<Declaration> {
-        self.api.items().map(|item| self.declaration(item)).collect()
+        let mut all: Vec<_> = self.api.items().map(|item| self.declaration(item)).collect();
+        // `public-api` replaces a `pub use` of the crate's own items by those items, and loses its attributes.
+        let Some(visible) = self.visible_names() else { return all };
+        let (mut hidden, mut shown) = (BTreeSet::new(), BTreeSet::new());
+        for it in all.iter_mut().filter(|it| it.is_top_level) {
+            it.is_hidden |= it.path.split("::").nth(1).is_some_and(|name| !visible.contains(name));
+            if it.is_hidden { &mut hidden } else { &mut shown }.insert(it.owner.clone());
+        }
+        for it in &mut all {
+            it.is_hidden |= hidden.contains(&it.owner) && !shown.contains(&it.owner);
+        }
+        all
+    }
+
+    /// The names in the crate's root that aren't hidden, unless a visible glob may add more.
+    fn visible_names(&self) -> Option<BTreeSet<&str>> {
+        let ids = self.item(self.json.get("root")?)?.pointer("/inner/module/items")?.as_array()?;
+        let items = ids.iter().filter_map(|id| self.item(id));
+        let visible = items.filter(|it| !has_attribute(it, "#[doc(hidden)]"));
+        let names = visible.map(|it| match it.pointer("/inner/use") {
+            Some(import) if import.get("is_glob")? == true => None,
+            import => Some(name(import.unwrap_or(it)).unwrap_or_default()),
+        });
+        names.collect()
     }
 
     fn declaration(&self, item: &PublicItem) -> Declaration {

@@ -21,6 +21,7 @@ const RELEASED: &str = "
     impl<T> Table<T> { pub fn get(&self) {} #[doc(hidden)] pub fn raw(&self) {} }
     impl Drop for Id { fn drop(&mut self) {} }
     #[non_exhaustive] pub enum Error { Full(u8), #[non_exhaustive] Busy { since: u8 } }
+    mod own { pub struct Joiner; impl Joiner { pub fn ask() {} } } #[doc(hidden)] pub use own::Joiner;
     #[doc(hidden)] pub mod files { pub fn replace() {} }";
 const STRICT: Library =
     Library { crates: &["outer"], inner_crates: &["inner"], may_gain_members: false };
@@ -80,6 +81,8 @@ fn additions_moves_and_changes_inside_inner_crates_are_not_breaks() {
         ("pub struct Id(pub u8);", "mod id { pub struct Id(pub u8); } pub use id::Id;", &[]),
         ("node", "member", &[]),
         ("Config", "Tuning", &[]),
+        ("pub fn ask", "fn ask", &[]),
+        ("pub use own::Joiner;", "fn other() {}", &[]),
         ("pub struct Engine { pub speed: u8 }", "", &[]),
     ];
     assert_breaks(RELEASED, |surface, sources| read(&STRICT, surface, sources), cases);
