@@ -28,6 +28,8 @@ use netdb_gossip_core::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use crate::entry::Entry;
+
 /// Table of [`NodeRecord`]s.
 pub const NODES: &str = "_nodes";
 /// Table of [`AttachmentRecord`]s.
@@ -237,6 +239,12 @@ pub struct KnownEvictions {
 pub struct ProtocolRecord {
     /// The version, which never goes down.
     pub version: u8,
+}
+
+/// The highest protocol version in those of `rows` that belong to the protocol table.
+pub(crate) fn highest_version<'a>(rows: impl Iterator<Item = &'a Entry>) -> Option<u8> {
+    let rows = rows.filter(|it| &*it.row.table == PROTOCOL);
+    rows.filter_map(|it| Some(decode::<ProtocolRecord>(it.value.as_ref()?).ok()?.version)).max()
 }
 
 impl core::fmt::Debug for TokenRecord {
