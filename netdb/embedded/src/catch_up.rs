@@ -15,12 +15,13 @@ use netdb_gossip_core::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{NetDb, Stopped, driver::Driver, health::is_live};
+use crate::{AttachError, NetDb, Stopped, driver::Driver, health::is_live};
 
 /// The delay between comparisons.
 pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a new replica waits for its first peer, and how often it checks.
-const FIRST_PEER_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long an attachment waits for a first peer, or for further rows.
+pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+/// The delay between checks for the first peer.
 const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for one peer's response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,21 +61,19 @@ impl NetDb {
     /// wait for a peer. Call it only if no replica has run before, for example when the operator passes a flag. Otherwise
     /// this replica's defaults overwrite the cluster's values when the two meet.
     pub async fn start_alone(&self) -> Result<(), Stopped> {
-        self.call(Driver::start_alone).await
+        self.call(|driver| driver.starts_alone = true).await
     }
 
-    /// Waits until a new replica holds a peer's rows. Returns false if that takes too long.
-    pub(crate) async fn meet_first_peer(&self) -> Result<bool, Stopped> {
-        let deadline = Instant::now() + FIRST_PEER_TIMEOUT;
-        let has_peer = |driver: &mut Driver| driver.networks().iter().any(|it| it.peers > 0);
-        while self.call(|driver| driver.is_new_replica()).await? {
-            // A transfer that has begun may take longer.
-            if Instant::now() >= deadline && !self.call(has_peer).await? {
-                return Ok(false);
+    /// Waits until a node that is new to the cluster knows which networks its peers have.
+    pub(crate) async fn meet_first_peer(&self) -> Result<(), AttachError> {
+        let deadline = Instant::now() + PATIENCE;
+        while self.call(|driver| driver.is_newcomer()).await? {
+            if Instant::now() >= deadline {
+                return Err(AttachError::NoPeer(self.unreached_peers().await?));
             }
             sleep(FIRST_PEER_INTERVAL).await;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Whether each network matches `count` peers, or all of its peers if fewer are attached. If so, a replica stops

@@ -102,6 +102,8 @@ pub(crate) struct Driver {
     /// from a file.
     pub(crate) authority: Option<Authority>,
     pub(crate) replica: Option<ReplicaState>,
+    /// See [`NetDb::start_alone`](crate::NetDb::start_alone).
+    pub(crate) starts_alone: bool,
     inbox: Inbox,
     clock: Clock,
     commands: mpsc::Receiver<Command>,
@@ -162,6 +164,7 @@ impl Driver {
             joiners: None,
             authority,
             replica,
+            starts_alone: false,
             inbox,
             clock,
             commands,

@@ -9,8 +9,10 @@ use netdb_core::{
     rendezvous,
 };
 use netdb_gossip_core::identity::{Name, NameError, NodeId};
+use tokio::time::timeout;
 
 use crate::{
+    catch_up::PATIENCE,
     db::{ChangeError, NetDb},
     driver::SyncError,
     reply::Stopped,
@@ -30,14 +32,21 @@ pub enum AttachError {
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
-    /// A new replica has reached none of its peers within a minute. The value has the reason for each entry of its peer
-    /// list. The node stays attached, and goes on looking for its peers.
+    /// A new node has reached none of its peers within a minute. The value has the reason for each entry of a replica's
+    /// peer list that failed. The node is not attached, and goes on looking for its peers.
     #[error(
-        "this new replica has not reached any of its peers, which may hold rows; start another replica, or call \
-         `NetDb::start_alone` if this is the first{}",
+        "this new node has not reached any peer, and peers may hold rows; check the peer list and that a peer is \
+         running, or call `NetDb::start_alone` if this node is the first{}",
         .0.iter().map(|(peer, why)| format!("; {peer}: {why}")).collect::<Vec<_>>().concat()
     )]
     NoPeer(BTreeMap<String, String>),
+    /// A running peer has the network, but none of its rows have arrived for a minute. The node stays attached, and
+    /// keeps trying.
+    #[error(
+        "failed to fetch the rows of network {0} from a running peer; check that the nodes can reach each other \
+         directly over TCP and UDP"
+    )]
+    NotSynced(Name),
     /// The node has stopped. Nothing changed.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -73,11 +82,15 @@ impl NetDb {
     /// | The node | This call |
     /// | --- | --- |
     /// | reaches a peer | returns when it has [caught up](Network::wait_synced) |
-    /// | has met its peers before, and all are off | returns after a few seconds, with the stored rows |
-    /// | is a new [replica](Self::open_replica), and reaches no peer | fails after a minute with [`AttachError::NoPeer`] |
+    /// | has met its peers before, and all are off | returns after about 12 seconds, with the stored rows |
+    /// | is new, and reaches no peer | fails after a minute with [`AttachError::NoPeer`] |
+    /// | can't fetch the rows from a running peer | fails after a minute with [`AttachError::NotSynced`] |
     ///
     /// Attachments survive restarts. This method is cancel-safe.
     pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
+        Name::new(network)?;
+        // A stored attachment marks a node as one that has run before, so attach only afterwards.
+        self.meet_first_peer().await?;
         self.attach_unsynced(network).await?.synced().await
     }
 
@@ -102,7 +115,10 @@ impl NetDb {
     /// The handle of a network, if this node is attached to it. Waits for its rows as [`attach`](Self::attach) does.
     pub async fn network(&self, network: &str) -> Result<Option<Network>, AttachError> {
         match self.network_unsynced(network).await? {
-            Some(network) => network.synced().await.map(Some),
+            Some(network) => {
+                self.meet_first_peer().await?;
+                network.synced().await.map(Some)
+            }
             None => Ok(None),
         }
     }
@@ -121,15 +137,28 @@ impl Network {
         Self { db, name }
     }
 
+    /// Waits for the rows as long as they keep arriving.
     async fn synced(self) -> Result<Self, AttachError> {
-        if !self.db.meet_first_peer().await? {
-            return Err(AttachError::NoPeer(self.db.unreached_peers().await?));
+        let mut most_rows = self.row_count().await?;
+        loop {
+            match timeout(PATIENCE, self.wait_synced()).await {
+                Ok(Ok(())) => return Ok(self),
+                Ok(Err(SyncError::NotAttached(name))) => {
+                    return Err(Refused::NotAttached(name).into());
+                }
+                Ok(Err(SyncError::Stopped(stopped))) => return Err(stopped.into()),
+                Err(_) => {}
+            }
+            let rows = self.row_count().await?;
+            if rows <= most_rows {
+                return Err(AttachError::NotSynced(self.name));
+            }
+            most_rows = rows;
         }
-        match self.wait_synced().await {
-            Ok(()) => Ok(self),
-            Err(SyncError::NotAttached(name)) => Err(Refused::NotAttached(name).into()),
-            Err(SyncError::Stopped(stopped)) => Err(stopped.into()),
-        }
+    }
+
+    async fn row_count(&self) -> Result<usize, Stopped> {
+        Ok(self.info().await?.map_or(0, |info| info.entries + info.tombstones))
     }
 
     /// The network's name.

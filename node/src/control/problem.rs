@@ -151,7 +151,7 @@ impl From<AttachError> for ApiError {
             AttachError::Name(error) => error.into(),
             AttachError::Refused(refused) => attach_problem(&refused).into(),
             AttachError::NotDurable(_) => storage_problem(error).into(),
-            AttachError::NoPeer(_) => starting_problem(error).into(),
+            AttachError::NoPeer(_) | AttachError::NotSynced(_) => starting_problem(error).into(),
             AttachError::Stopped(stopped) => stopped.into(),
         }
     }

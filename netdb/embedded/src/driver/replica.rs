@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use netdb_core::node::{CLUSTER_NETWORK, MemberState};
+use netdb_core::node::MemberState;
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
@@ -63,8 +63,6 @@ pub(crate) struct ReplicaState {
     pub(crate) ip_version: Option<IpVersion>,
     /// Whether the replica started as the only member despite its peer list, and has not caught up with a peer since.
     awaits_first_peer: bool,
-    /// Whether it also has no rows, and the application hasn't declared it the first replica.
-    is_new: bool,
     /// The nodes that the application declared lost.
     lost: BTreeSet<NodeId>,
     /// The failed members that count as replaced, because a live member has the same name.
@@ -87,7 +85,6 @@ impl ReplicaState {
             lost,
             replaced,
             awaits_first_peer: false,
-            is_new: false,
             _discovery: discovery,
         }
     }
@@ -99,16 +96,12 @@ impl Driver {
         let Some(replica) = &mut self.replica else { return };
         let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
         replica.awaits_first_peer = members.count() <= 1;
-        let has_rows = |it: &NetworkInfo| {
-            it.name.as_str() != CLUSTER_NETWORK && it.entries + it.tombstones > 0
-        };
-        replica.is_new = replica.awaits_first_peer && !self.node.networks().iter().any(has_rows);
         self.review_expected_merge();
     }
 
     pub(crate) fn mark_caught_up(&mut self) {
         let Some(replica) = &mut self.replica else { return };
-        (replica.awaits_first_peer, replica.is_new) = (false, false);
+        replica.awaits_first_peer = false;
         self.review_expected_merge();
     }
 
@@ -135,14 +128,12 @@ impl Driver {
         self.replica.as_ref().is_some_and(|replica| replica.awaits_first_peer)
     }
 
-    pub(crate) fn is_new_replica(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.is_new)
-    }
-
-    pub(crate) fn start_alone(&mut self) {
-        if let Some(replica) = &mut self.replica {
-            replica.is_new = false;
-        }
+    /// Whether this node has neither used a network nor received a peer's copy of the cluster's tables. It can't tell an
+    /// empty network from one whose nodes are off.
+    pub(crate) fn is_newcomer(&self) -> bool {
+        // A welcome lists the members, but the join token arrives only with the tables.
+        let has_met_peer = !self.awaits_first_peer() && self.node.token().is_some();
+        !self.starts_alone && !has_met_peer && self.node.networks().len() == 1
     }
 
     pub(crate) fn network(&self, name: &Name) -> Option<NetworkInfo> {

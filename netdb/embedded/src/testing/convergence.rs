@@ -17,11 +17,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 struct View {
     states: BTreeMap<NodeId, MemberState>,
     networks: BTreeMap<Name, NetworkInfo>,
+    /// A network with rows from before a restart, which only some nodes show.
+    replacing: Option<Name>,
 }
 
 impl Cluster {
     /// Waits until the running nodes on each side of the partitions hold the same rows, list each other as alive, and
-    /// have detected that all other nodes are gone. Watches have then received the resulting events.
+    /// have detected that all other nodes are gone. Watches have then received the resulting events. After a restart, this
+    /// includes the wait for [`mark_complete`](crate::Network::mark_complete) or its timeout.
     ///
     /// A [paused](Self::pause) node counts as gone. Two nodes with a [cut](Self::cut) between them are not compared
     /// with each other, because their state depends on the paths through other nodes.
@@ -46,6 +49,9 @@ impl Cluster {
         }
         for (db, view) in &views {
             let Some(view) = view else { continue };
+            if let Some(network) = &view.replacing {
+                return Some(format!("{} has rows from before a restart in {network}", db.name()));
+            }
             let mut former = view
                 .states
                 .iter()
@@ -72,8 +78,10 @@ impl Cluster {
 
 impl View {
     fn of(node: &Node) -> Self {
-        let networks = node.networks().into_iter().map(|info| (info.name.clone(), info)).collect();
-        Self { states: node.states().collect(), networks }
+        let networks: BTreeMap<_, _> =
+            node.networks().into_iter().map(|info| (info.name.clone(), info)).collect();
+        let replacing = networks.keys().find(|name| node.has_rows_to_replace(name)).cloned();
+        Self { states: node.states().collect(), networks, replacing }
     }
 
     /// Compares this view with that of `peer`, which is `None` if the peer is stopped or unreachable.

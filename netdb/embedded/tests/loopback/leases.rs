@@ -149,7 +149,6 @@ async fn the_first_replica_attaches_only_if_it_is_told_to_start_alone() {
     )
     .await
     .unwrap();
-    db.attach_unsynced("jobs").await.unwrap().wait_synced().await.unwrap();
     let mut attach = Box::pin(db.attach("jobs"));
     tokio::select! {
         biased;
@@ -242,7 +241,7 @@ mod simulated {
     }
 
     #[test]
-    fn only_a_replica_without_rows_that_has_never_met_a_peer_fails_to_attach() {
+    fn only_a_replica_that_has_never_attached_or_met_a_peer_fails_to_attach() {
         for_each_seed(0..3, async |seed| {
             let mut cluster = Cluster::new(2, seed).await;
             let settings = async |db: NetDb| {
@@ -257,7 +256,9 @@ mod simulated {
                     && error.to_string().contains("failed to connect"),
                 "{error}"
             );
-            assert!(matches!(new.network("app").await, Err(AttachError::NoPeer(_))));
+            // The failed attempt must not make the replica one that has run before.
+            let new = cluster.restart(1).await;
+            assert!(matches!(new.attach("app").await, Err(AttachError::NoPeer(_))));
             cluster.heal();
             assert_eq!(
                 settings(new).await.unwrap().create("limit", "default").await,
@@ -273,8 +274,88 @@ mod simulated {
             // The first replica needs no second declaration after a restart.
             let first = cluster.restart_without_disk(1).await;
             first.start_alone().await.unwrap();
-            settings(first).await.unwrap().create("limit", "own").await.unwrap();
+            settings(first).await.unwrap();
             settings(cluster.restart(1).await).await.unwrap();
+        });
+    }
+
+    /// Three nodes that each have a `Cluster` row and an `Owner` row.
+    async fn three_with_rows(seed: u64) -> Cluster {
+        let cluster = Cluster::new(3, seed).await;
+        for db in (0..3).map(|index| cluster.node(index)) {
+            let network = db.attach("shop").await.unwrap();
+            for lifetime in [Lifetime::Cluster, Lifetime::Owner] {
+                let table = network.table("t", lifetime).unwrap();
+                table.upsert(format!("k{}", db.name()), "real").await.unwrap();
+            }
+        }
+        cluster.converged().await;
+        sleep(Duration::from_millis(seed * 131 % 3000)).await;
+        cluster
+    }
+
+    async fn count_rows(db: &NetDb, lifetime: Lifetime) -> Result<usize, AttachError> {
+        Ok(db.attach("shop").await?.table("t", lifetime)?.list("").await?.len())
+    }
+
+    /// In these seeds, the report of a match with the killed run is in flight during the restart.
+    #[test]
+    fn a_restarted_node_does_not_count_a_match_of_its_earlier_run() {
+        for_each_seed([295, 556, 615, 730, 815].into_iter().chain(seeds()), async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            assert_eq!(count_rows(&cluster.restart(2).await, Lifetime::Owner).await, Ok(2));
+        });
+    }
+
+    #[test]
+    fn all_nodes_show_the_same_rows_of_a_restarted_node_after_they_have_converged() {
+        for_each_seed(0..3, async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            cluster.restart(2).await;
+            cluster.converged().await;
+            for index in 0..3 {
+                assert_eq!(count_rows(&cluster.node(index), Lifetime::Owner).await, Ok(2));
+            }
+        });
+    }
+
+    #[test]
+    fn a_replica_that_missed_its_first_join_follows_the_clusters_protocol_version_at_once() {
+        for_each_seed(0..12, async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            cluster.partition(&[2]);
+            let db = cluster.restart_without_disk(2).await;
+            cluster.heal();
+            assert_eq!(timeout(SECOND * 20, count_rows(&db, Lifetime::Cluster)).await, Ok(Ok(3)));
+        });
+    }
+
+    #[test]
+    fn an_admitted_node_does_not_attach_before_it_has_heard_from_a_peer() {
+        for_each_seed(0..3, async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            let new = cluster.add_node().await;
+            cluster.partition(&[new]);
+            let rows = count_rows(&cluster.node(new), Lifetime::Cluster).await;
+            assert!(matches!(rows, Err(AttachError::NoPeer(_))), "{rows:?}");
+            cluster.heal();
+            assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(3));
+        });
+    }
+
+    #[test]
+    fn attaching_fails_if_the_only_peer_with_the_rows_runs_but_is_out_of_reach() {
+        for_each_seed(0..3, async |seed| {
+            let cluster = Cluster::new(3, seed).await;
+            let table = cluster.node(0).attach("shop").await.unwrap().table("t", Lifetime::Cluster);
+            table.unwrap().upsert("k", "real").await.unwrap();
+            cluster.converged().await;
+            cluster.cut(0, 2);
+            cluster.cut(2, 0);
+            let rows = count_rows(&cluster.node(2), Lifetime::Cluster).await;
+            assert!(matches!(rows, Err(AttachError::NotSynced(_))), "{rows:?}");
+            cluster.heal();
+            assert_eq!(count_rows(&cluster.node(2), Lifetime::Cluster).await, Ok(1));
         });
     }
 }
