@@ -20,7 +20,7 @@ use crate::{AttachError, NetDb, Stopped, driver::Driver, health::is_live};
 /// The delay between comparisons.
 pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an attachment waits for a first peer, or for further rows.
-pub(crate) const PATIENCE: Duration = Duration::from_mins(1);
+pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
 /// The delay between checks for the first peer.
 const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for one peer's response.
@@ -66,7 +66,7 @@ impl NetDb {
 
     /// Waits until a node that is new to the cluster knows which networks its peers have.
     pub(crate) async fn meet_first_peer(&self) -> Result<(), AttachError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
         while self.call(|driver| driver.is_newcomer()).await? {
             if Instant::now() >= deadline {
                 return Err(AttachError::NoPeer(self.unreached_peers().await?));

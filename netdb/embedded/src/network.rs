@@ -12,7 +12,7 @@ use netdb_gossip_core::identity::{Name, NameError, NodeId};
 use tokio::time::timeout;
 
 use crate::{
-    catch_up::PATIENCE,
+    catch_up::ATTACH_TIMEOUT,
     db::{ChangeError, NetDb},
     driver::SyncError,
     reply::Stopped,
@@ -141,7 +141,7 @@ impl Network {
     async fn synced(self) -> Result<Self, AttachError> {
         let mut most_rows = self.row_count().await?;
         loop {
-            match timeout(PATIENCE, self.wait_synced()).await {
+            match timeout(ATTACH_TIMEOUT, self.wait_synced()).await {
                 Ok(Ok(())) => return Ok(self),
                 Ok(Err(SyncError::NotAttached(name))) => {
                     return Err(Refused::NotAttached(name).into());
