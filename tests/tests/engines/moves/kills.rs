@@ -71,6 +71,12 @@ impl Kill {
 
     /// Returns the host on which the service is placed afterwards, if there is one.
     async fn interrupt(&self, lab: &Lab) -> Option<usize> {
+        self.kill(lab).await;
+        lab.check_interrupted().await
+    }
+
+    /// Starts a move, kills the victim, and waits for the command to end.
+    pub(super) async fn kill(&self, lab: &Lab) {
         let Self { point, victim, reach, recovery } = self;
         println!("=== {point}: kill {victim:?} {reach:?}, then {recovery:?}");
         let command = lab.move_until(point).await;
@@ -95,6 +101,5 @@ impl Kill {
         }
         lab.shims.release("");
         command.wait().await;
-        lab.check_interrupted().await
     }
 }

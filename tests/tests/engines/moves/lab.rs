@@ -141,6 +141,13 @@ impl Lab {
         self.check_finished().await;
     }
 
+    /// Like [`Self::resume`], if the source has lost some of its data.
+    pub(super) async fn resume_without_old_data(&mut self) {
+        self.move_to(self.target()).await;
+        self.source = self.target();
+        self.check_finished().await;
+    }
+
     /// Cancels the unfinished move, and checks the result.
     pub(super) async fn cancel(&mut self) {
         self.move_to(self.source).await;
@@ -229,7 +236,7 @@ impl Lab {
     }
 
     /// Waits until the agents and their children have finished their steps.
-    async fn wait_for_agents(&self) {
+    pub(super) async fn wait_for_agents(&self) {
         for machine in &self.engines.machines {
             let ended = until_in(MOVE_TIMEOUT, "the agents end", async || {
                 sleep(CHECK_INTERVAL).await;

@@ -1,6 +1,7 @@
 //! Interrupts the copy of a move with a full disk, a power cut, or a stream that lacks a file.
 
 use super::{
+    kills::{Kill, Reach, Recovery, Victim},
     lab::{Lab, MOUNT_COUNT},
     shims::{Moment, Point, Side},
 };
@@ -74,4 +75,30 @@ async fn an_incomplete_copy_is_not_committed() {
         assert_eq!(lab.check_interrupted().await, None);
     }
     lab.resume().await;
+}
+
+async fn kill_agent_at(lab: &Lab, point: Point) {
+    let victim = Victim::Agent(point.call.side);
+    let kill = Kill { point, victim, reach: Reach::WithChildren, recovery: Recovery::Resume };
+    kill.kill(lab).await;
+    lab.wait_for_agents().await;
+}
+
+#[tokio::test]
+async fn a_cancel_takes_back_the_promotion_of_an_earlier_attempt() {
+    let test = "a_cancel_takes_back_the_promotion_of_an_earlier_attempt";
+    let Some(mut lab) = Lab::start(test).await else { return };
+    let placing = Point::new(Moment::Before, Side::Target, "place: docker compose config", 1);
+    kill_agent_at(&lab, placing).await;
+    kill_agent_at(&lab, Point::new(Moment::Inside, Side::Target, "tar extract", 1)).await;
+    lab.cancel().await;
+}
+
+#[tokio::test]
+async fn a_verified_copy_is_used_if_the_source_loses_data_before_its_container_is_removed() {
+    let test = "a_verified_copy_is_used_if_the_source_loses_data_before_its_container_is_removed";
+    let Some(mut lab) = Lab::start(test).await else { return };
+    kill_agent_at(&lab, Point::new(Moment::Before, Side::Source, "docker commit", 1)).await;
+    lab.machine(lab.source()).shell("rm -r /srv/shop/bound").await.unwrap();
+    lab.resume_without_old_data().await;
 }

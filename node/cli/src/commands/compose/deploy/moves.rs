@@ -34,6 +34,7 @@ use super::{
 use crate::{
     Io,
     args::compose::{Compose, MoveService},
+    commands::{confirm, require_terminal},
     failure::Failure,
 };
 
@@ -73,7 +74,7 @@ async fn pursue(
         let done = match course {
             Course::Copy => transfer::run(&mut session, (options, request), summary, io),
             Course::Cancel => cancel(&mut session, summary, io),
-            Course::Finish => resume(&mut session, &wanted.id, summary, io),
+            Course::Finish => resume(&mut session, (&wanted.id, request), summary, io),
             Course::Wait => Ok(()),
         };
         done.map_err(|why| session.explain(&why))?;
@@ -107,16 +108,21 @@ async fn settle(client: &Client, record: &Move, has_ended: bool) -> Result<Clust
 /// Goes on with a committed move. `wanted` is the ID of the host that the user has named.
 fn resume(
     session: &mut Session<'_>,
-    wanted: &str,
+    (wanted, request): (&str, &MoveService),
     summary: &mut Summary,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let Audit { missing, edited } = session.ask(Side::Target, Step::Audit, io)?;
     let (record, is_placed) =
         (session.record.clone(), session.phase(Side::Target) == Some(MovePhase::Placed));
-    let has_original =
-        session.side(Side::Source).unreachable.is_none() && session.phase(Side::Source).is_some();
-    if !missing.is_empty() && has_original && wanted == record.source.id {
+    let is_reached = session.side(Side::Source).unreachable.is_none();
+    let mut has_original = session.phase(Side::Source).is_some();
+    if !missing.is_empty() && has_original && is_reached {
+        let original: Audit = session.ask(Side::Source, Step::Audit, io)?;
+        has_original = original.missing.is_empty();
+        check_unedited(&original.edited, &record.source.name)?;
+    }
+    if !missing.is_empty() && has_original && is_reached && wanted == record.source.id {
         tell(
             io,
             &format!(
@@ -124,6 +130,10 @@ fn resume(
                 record.source.name
             ),
         );
+        if !request.yes {
+            require_terminal(io, "to set the newer data aside")?;
+            confirm(io, "Set the newer data aside?")?;
+        }
         session.unplace(Side::Target, &[], io)?;
         session.run(Side::Target, Step::Stop, io)?;
         session.save(Side::Target, Some(MovePhase::Verified), io)?;
@@ -132,7 +142,7 @@ fn resume(
     } else if !missing.is_empty() {
         session.stage = None;
         let (source, target) = (&record.source.name, &record.target.name);
-        let remedy = if session.phase(Side::Source).is_some() {
+        let remedy = if has_original {
             format!("To return to the data from before the move, run `{}`", record.command(source))
         } else {
             format!(
@@ -249,8 +259,9 @@ fn cancel(
         session.run(Side::Source, Step::Stop, io)?;
     }
     session.run(Side::Source, Step::Carry, io)?;
+    // An earlier attempt may have promoted the target, whichever phase the latest one has reached.
+    session.promote(Side::Source, io)?;
     if phase == MovePhase::Verified {
-        session.promote(Side::Source, io)?;
         summary.renumbered.clone_from(&session.record.services);
     }
     session.place(Side::Source, &[], io)?;

@@ -43,6 +43,8 @@ pub(super) fn run(
                     words(&missing)
                 ),
             );
+            session.unplace(Side::Source, &[], io)?;
+            session.run(Side::Source, Step::Stop, io)?;
             return commit(session, summary, io);
         }
     }
@@ -54,6 +56,9 @@ pub(super) fn run(
         session.discard(summary, io)?;
     }
     survey.record.running.append(&mut summary.unstarted);
+    for service in session.record.running.difference(&survey.record.running) {
+        tell(io, &format!("warning: {service} is stopped, and stays stopped after the move"));
+    }
     let time = text::timestamp(now_us().unsigned_abs());
     survey.record.id =
         time.chars().take_while(|it| *it != '.').filter(char::is_ascii_digit).collect();
