@@ -61,13 +61,13 @@ impl NetDb {
     /// wait for a peer. Call it only if no replica has run before, for example when the operator passes a flag. Otherwise
     /// this replica's defaults overwrite the cluster's values when the two meet.
     pub async fn start_alone(&self) -> Result<(), Stopped> {
-        self.call(|driver| driver.starts_alone = true).await
+        self.call(|driver| driver.node.mark_established()).await
     }
 
     /// Waits until a node that is new to the cluster knows which networks its peers have.
     pub(crate) async fn meet_first_peer(&self) -> Result<(), AttachError> {
         let deadline = Instant::now() + ATTACH_TIMEOUT;
-        while self.call(|driver| driver.is_newcomer()).await? {
+        while self.call(|driver| driver.node.is_newcomer()).await? {
             if Instant::now() >= deadline {
                 return Err(AttachError::NoPeer(self.unreached_peers().await?));
             }

@@ -102,8 +102,6 @@ pub(crate) struct Driver {
     /// from a file.
     pub(crate) authority: Option<Authority>,
     pub(crate) replica: Option<ReplicaState>,
-    /// See [`NetDb::start_alone`](crate::NetDb::start_alone).
-    pub(crate) starts_alone: bool,
     inbox: Inbox,
     clock: Clock,
     commands: mpsc::Receiver<Command>,
@@ -164,7 +162,6 @@ impl Driver {
             joiners: None,
             authority,
             replica,
-            starts_alone: false,
             inbox,
             clock,
             commands,
@@ -334,7 +331,10 @@ impl Driver {
             NodeEvent::Member { node, state } if *node != self.node.gossip().me().id => {
                 self.member_log.record(*node, *state, || self.node.members());
             }
-            NodeEvent::Synced(_) => self.notify_synced(),
+            NodeEvent::Synced(name) => {
+                self.review_first_contact(name);
+                self.notify_synced();
+            }
             _ => {}
         }
         // Ignore a send error, which only means that there are no subscribers.

@@ -89,7 +89,6 @@ impl NetDb {
     /// Attachments survive restarts. This method is cancel-safe.
     pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
         Name::new(network)?;
-        // A stored attachment marks a node as one that has run before, so attach only afterwards.
         self.meet_first_peer().await?;
         self.attach_unsynced(network).await?.synced().await
     }

@@ -45,6 +45,7 @@ mod kind {
     pub(super) const MARKED_WRITERS: u8 = b'm';
     pub(super) const RESTART: u8 = b'x';
     pub(super) const MISSED_DELETIONS: u8 = b'd';
+    pub(super) const NEWCOMER: u8 = b'j';
     pub(super) const SIGNING: u8 = b's';
     /// The key prefix of a signed manifest that is needed to verify stored rows.
     pub(super) const MANIFEST: u8 = b'n';
@@ -119,6 +120,7 @@ pub(crate) struct LoadedState {
     /// the majority.
     pub(super) lease: Option<Wall>,
     pub(super) restart: Option<AnnouncedRestart>,
+    pub(super) is_newcomer: bool,
     pub(super) marked: Option<MarkedWriters>,
     /// See [`Node::missed_deletions`](super::Node::missed_deletions).
     pub(super) missed_deletions: Vec<(Name, NodeId)>,
@@ -196,6 +198,10 @@ impl Disk {
 
     pub(super) fn put_lease(&mut self, renewed: Wall) {
         self.put(alloc::vec![kind::LEASE], &renewed);
+    }
+
+    pub(super) fn put_newcomer(&mut self, is_newcomer: bool) {
+        self.pending.insert(alloc::vec![kind::NEWCOMER], is_newcomer.then(Vec::new));
     }
 
     pub(super) fn put_restart(&mut self, restart: AnnouncedRestart) {
@@ -400,6 +406,7 @@ pub(super) fn load(disk: Vec<(Vec<u8>, Vec<u8>)>, now: Wall) -> Result<LoadedSta
         keyring: record(&single, kind::KEYRING, "keyring")?,
         last_addr: single.get(&kind::LAST_ADDRESS).and_then(|bytes| codec::decode(bytes).ok()),
         lease: single.get(&kind::LEASE).and_then(|bytes| codec::decode(bytes).ok()),
+        is_newcomer: single.contains_key(&kind::NEWCOMER),
         restart: single.get(&kind::RESTART).and_then(|bytes| codec::decode(bytes).ok()),
         marked: single.get(&kind::MARKED_WRITERS).and_then(|bytes| codec::decode(bytes).ok()),
         missed_deletions: record(&single, kind::MISSED_DELETIONS, "report").unwrap_or_default(),

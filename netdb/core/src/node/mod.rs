@@ -119,6 +119,8 @@ pub struct Node {
     query_rate_limit: RateLimit,
     /// This node's addresses other than the one that the gossip layer advertises.
     further: Vec<SocketAddr>,
+    /// See [`Node::is_newcomer`].
+    is_newcomer: bool,
 }
 
 impl Node {

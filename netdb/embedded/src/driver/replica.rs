@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use netdb_core::node::MemberState;
+use netdb_core::node::{CLUSTER_NETWORK, MemberState};
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
@@ -91,8 +91,12 @@ impl ReplicaState {
 }
 
 impl Driver {
-    /// Makes a replica without other members report that it is alone. The core reports that only if it knows members.
-    pub(crate) fn expect_peers(&mut self) {
+    /// Makes a replica without other members report that it is alone. The core reports that only if it knows members. A
+    /// replica whose peer list is empty is the first one, and waits for nobody.
+    pub(crate) fn expect_peers(&mut self, has_peers: bool) {
+        if !has_peers {
+            return self.node.mark_established();
+        }
         let Some(replica) = &mut self.replica else { return };
         let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
         replica.awaits_first_peer = members.count() <= 1;
@@ -102,6 +106,7 @@ impl Driver {
     pub(crate) fn mark_caught_up(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         replica.awaits_first_peer = false;
+        self.node.mark_established();
         self.review_expected_merge();
     }
 
@@ -128,12 +133,14 @@ impl Driver {
         self.replica.as_ref().is_some_and(|replica| replica.awaits_first_peer)
     }
 
-    /// Whether this node has neither used a network nor received a peer's copy of the cluster's tables. It can't tell an
-    /// empty network from one whose nodes are off.
-    pub(crate) fn is_newcomer(&self) -> bool {
-        // A welcome lists the members, but the join token arrives only with the tables.
-        let has_met_peer = !self.awaits_first_peer() && self.node.token().is_some();
-        !self.starts_alone && !has_met_peer && self.node.networks().len() == 1
+    /// Ends a newcomer's wait when the cluster network is in sync with a peer. A replica that founded its own group is
+    /// always in sync, and waits for [`mark_caught_up`](Self::mark_caught_up) instead.
+    pub(super) fn review_first_contact(&mut self, synced: &Name) {
+        if synced.as_str() == CLUSTER_NETWORK
+            && self.network(synced).is_some_and(|it| it.synced && !it.alone && it.peers > 0)
+        {
+            self.node.mark_established();
+        }
     }
 
     pub(crate) fn network(&self, name: &Name) -> Option<NetworkInfo> {

@@ -33,12 +33,19 @@ impl Cluster {
     /// Panics with the remaining difference after ten simulated minutes.
     pub async fn converged(&self) {
         let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
-        while let Some(difference) = self.difference().await {
+        while let Some(difference) = self.difference_after_events().await {
             assert!(Instant::now() < deadline, "{self:?} did not converge: {difference}");
             sleep(POLL_INTERVAL).await;
         }
-        // Paused time advances only when the tasks that read watches are idle.
+    }
+
+    async fn difference_after_events(&self) -> Option<String> {
+        if let Some(difference) = self.difference().await {
+            return Some(difference);
+        }
+        // Paused time advances only when the tasks that read watches are idle. A row may expire meanwhile.
         sleep(MAX_DELAY + TICK).await;
+        self.difference().await
     }
 
     async fn difference(&self) -> Option<String> {

@@ -149,6 +149,7 @@ async fn the_first_replica_attaches_only_if_it_is_told_to_start_alone() {
     )
     .await
     .unwrap();
+    db.attach_unsynced("jobs").await.unwrap().wait_synced().await.unwrap();
     let mut attach = Box::pin(db.attach("jobs"));
     tokio::select! {
         biased;
@@ -241,7 +242,7 @@ mod simulated {
     }
 
     #[test]
-    fn only_a_replica_that_has_never_attached_or_met_a_peer_fails_to_attach() {
+    fn only_a_replica_that_has_never_met_a_peer_fails_to_attach() {
         for_each_seed(0..3, async |seed| {
             let mut cluster = Cluster::new(2, seed).await;
             let settings = async |db: NetDb| {
@@ -256,9 +257,10 @@ mod simulated {
                     && error.to_string().contains("failed to connect"),
                 "{error}"
             );
-            // The failed attempt must not make the replica one that has run before.
+            // Neither an attachment nor a restart makes the replica one that has met a peer.
+            new.attach_unsynced("app").await.unwrap();
             let new = cluster.restart(1).await;
-            assert!(matches!(new.attach("app").await, Err(AttachError::NoPeer(_))));
+            assert!(matches!(new.network("app").await, Err(AttachError::NoPeer(_))));
             cluster.heal();
             assert_eq!(
                 settings(new).await.unwrap().create("limit", "default").await,
@@ -336,8 +338,11 @@ mod simulated {
             let mut cluster = three_with_rows(seed).await;
             let new = cluster.add_node().await;
             cluster.partition(&[new]);
-            let rows = count_rows(&cluster.node(new), Lifetime::Cluster).await;
-            assert!(matches!(rows, Err(AttachError::NoPeer(_))), "{rows:?}");
+            for _ in 0..2 {
+                let rows = count_rows(&cluster.node(new), Lifetime::Cluster).await;
+                assert!(matches!(rows, Err(AttachError::NoPeer(_))), "{rows:?}");
+                cluster.restart(new).await;
+            }
             cluster.heal();
             assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(3));
         });
