@@ -13,16 +13,12 @@ use netdb_gossip_core::{
     identity::{Name, NodeId},
     time::Wall,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use crate::{AttachError, NetDb, Stopped, driver::Driver, health::is_live};
+use crate::{NetDb, Stopped, driver::Driver, health::is_live};
 
 /// The delay between comparisons.
 pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
-/// How long an attachment waits for a first peer, or for further rows.
-pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The delay between checks for the first peer.
-const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for one peer's response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -62,18 +58,6 @@ impl NetDb {
     /// this replica's defaults overwrite the cluster's values when the two meet.
     pub async fn start_alone(&self) -> Result<(), Stopped> {
         self.call(|driver| driver.node.mark_established()).await
-    }
-
-    /// Waits until a node that is new to the cluster knows which networks its peers have.
-    pub(crate) async fn meet_first_peer(&self) -> Result<(), AttachError> {
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
-        while self.call(|driver| driver.node.is_newcomer()).await? {
-            if Instant::now() >= deadline {
-                return Err(AttachError::NoPeer(self.unreached_peers().await?));
-            }
-            sleep(FIRST_PEER_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Whether each network matches `count` peers, or all of its peers if fewer are attached. If so, a replica stops

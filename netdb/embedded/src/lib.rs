@@ -51,7 +51,7 @@
 //! - [`Table::create`] and [`Table::compare_and_set`] see the rows that [`Table::get`] returns, which are those of the local
 //!   view. If two nodes write the same key before either row has reached the other node, both succeed, and
 //!   [`Table::get_one`] ends up with the same row on all nodes. That window is the time that a row takes to spread: at
-//!   most 10 ms in 1,000 simulated clusters of three nodes with delays of 1 to 5 ms, and longer after a lost packet.
+//!   most 7 ms in 1,000 simulated clusters of three nodes with delays of 1 to 5 ms, and longer after a lost packet.
 //! - The deletion of a `Cluster` row wins over every earlier write, even one that a member made while it was cut off.
 //!   Such a write brings the row back only if its member was declared lost before it returned, if only nodes of release
 //!   0.4 or earlier have the deletion, or if a limit is reached. A node keeps a deletion for absent members for 90

@@ -1,7 +1,7 @@
 //! [`Network`], the handle to a replication scope that the node is attached to, and the entry point to its
 //! tables.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use netdb_core::{
     entry::Lifetime,
@@ -9,16 +9,20 @@ use netdb_core::{
     rendezvous,
 };
 use netdb_gossip_core::identity::{Name, NameError, NodeId};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    catch_up::ATTACH_TIMEOUT,
     db::{ChangeError, NetDb},
     driver::SyncError,
     reply::Stopped,
     storage::StorageError,
     table::Table,
 };
+
+/// How long an attachment waits for a first peer, or for further rows.
+const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
+/// The delay between checks for the first peer.
+const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error from [`NetDb::attach`], [`Network::detach`] or [`Network::mark_complete`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -120,6 +124,18 @@ impl NetDb {
             }
             None => Ok(None),
         }
+    }
+
+    /// Waits until a node that is new to the cluster knows which networks its peers have.
+    async fn meet_first_peer(&self) -> Result<(), AttachError> {
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        while self.call(|driver| driver.node.is_newcomer()).await? {
+            if Instant::now() >= deadline {
+                return Err(AttachError::NoPeer(self.unreached_peers().await?));
+            }
+            sleep(FIRST_PEER_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Like [`network`](Self::network), but doesn't wait for the rows.
