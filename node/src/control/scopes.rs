@@ -41,10 +41,11 @@ pub(super) async fn attach(
     Path(name): Path<String>,
 ) -> Result<Json<Scope>, ApiError> {
     let scope = control.resolve_scope_name(&name).await?;
-    if control.db.network_unsynced(scope.as_str()).await?.is_some() {
+    let was_attached = control.db.network_unsynced(scope.as_str()).await?.is_some();
+    control.db.attach_unsynced(scope.as_str()).await?;
+    if was_attached {
         return Err(AttachError::Refused(AttachRefused::Attached(scope)).into());
     }
-    control.db.attach_unsynced(scope.as_str()).await?;
     let infos = control.db.networks().await?;
     let info = infos.iter().find(|info| info.name == scope);
     Ok(Json(convert::scope(info.ok_or_else(|| not_attached(&name))?)))
