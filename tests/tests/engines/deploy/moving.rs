@@ -191,6 +191,7 @@ async fn an_unfinished_move_never_starts_a_service_on_deleted_or_other_data() {
     refused(a, &there, &["such as /dump, in image", "the start on host b failed"]).await;
     run(b, "docker compose down --volumes").await;
     refused(a, &there, &["shop_data has been removed from host b", "move db a"]).await;
+    refused(a, "netdbctl compose move db a", &["pass --yes to set the newer data aside"]).await;
     run(a, &back).await;
     assert_eq!(run(a, ROWS).await, rows);
 
