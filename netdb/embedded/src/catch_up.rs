@@ -53,13 +53,6 @@ impl NetDb {
         Ok(())
     }
 
-    /// Declares this [replica](Self::open_replica) the first of a new cluster, so that [`attach`](Self::attach) doesn't
-    /// wait for a peer. Call it only if no replica has run before, for example when the operator passes a flag. Otherwise
-    /// this replica's defaults overwrite the cluster's values when the two meet.
-    pub async fn start_alone(&self) -> Result<(), Stopped> {
-        self.call(|driver| driver.node.mark_established()).await
-    }
-
     /// Whether each network matches `count` peers, or all of its peers if fewer are attached. If so, a replica stops
     /// reporting that it is alone.
     pub(crate) async fn has_caught_up(&self, count: usize, since: Wall) -> Result<bool, Stopped> {

@@ -331,10 +331,7 @@ impl Driver {
             NodeEvent::Member { node, state } if *node != self.node.gossip().me().id => {
                 self.member_log.record(*node, *state, || self.node.members());
             }
-            NodeEvent::Synced(name) => {
-                self.review_first_contact(name);
-                self.notify_synced();
-            }
+            NodeEvent::Synced(_) => self.notify_synced(),
             _ => {}
         }
         // Ignore a send error, which only means that there are no subscribers.

@@ -5,15 +5,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use netdb_core::{
     entry::Lifetime,
-    node::{AttachError as Refused, CLUSTER_NETWORK, NetworkInfo},
+    node::{AttachError as Refused, CLUSTER_NETWORK, MemberInfo, MemberState, NetworkInfo},
     rendezvous,
 };
 use netdb_gossip_core::identity::{Name, NameError, NodeId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::{
+    catch_up::CATCH_UP_INTERVAL,
     db::{ChangeError, NetDb},
     driver::SyncError,
+    health::is_live,
     reply::Stopped,
     storage::StorageError,
     table::Table,
@@ -21,8 +23,6 @@ use crate::{
 
 /// How long an attachment waits for a first peer, or for further rows.
 const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
-/// The delay between checks for the first peer.
-const FIRST_PEER_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An error from [`NetDb::attach`], [`Network::detach`] or [`Network::mark_complete`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,11 +36,12 @@ pub enum AttachError {
     /// The change was made, but a crash would undo it until it is on disk; the node keeps trying.
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
-    /// A new node has reached none of its peers within a minute. The value has the reason for each entry of a replica's
-    /// peer list that failed. The node is not attached, and goes on looking for its peers.
+    /// A new node has reached no peer that has the network within a minute, although an absent peer may have it. The
+    /// value has the reason for each entry of a replica's peer list that failed. The node stays attached, and goes on
+    /// looking for its peers.
     #[error(
-        "this new node has not reached any peer, and peers may hold rows; check the peer list and that a peer is \
-         running, or call `NetDb::start_alone` if this node is the first{}",
+        "this new node has reached no peer that has the network, and an absent peer may hold its rows; check the peer \
+         list and start the peers, or call `NetDb::start_alone` if this node is the first{}",
         .0.iter().map(|(peer, why)| format!("; {peer}: {why}")).collect::<Vec<_>>().concat()
     )]
     NoPeer(BTreeMap<String, String>),
@@ -87,13 +88,11 @@ impl NetDb {
     /// | --- | --- |
     /// | reaches a peer | returns when it has [caught up](Network::wait_synced) |
     /// | has met its peers before, and all are off | returns after about 12 seconds, with the stored rows |
-    /// | is new, and reaches no peer | fails after a minute with [`AttachError::NoPeer`] |
+    /// | is new, and only absent peers may have the network | fails after a minute with [`AttachError::NoPeer`] |
     /// | can't fetch the rows from a running peer | fails after a minute with [`AttachError::NotSynced`] |
     ///
     /// Attachments survive restarts. This method is cancel-safe.
     pub async fn attach(&self, network: &str) -> Result<Network, AttachError> {
-        Name::new(network)?;
-        self.meet_first_peer().await?;
         self.attach_unsynced(network).await?.synced().await
     }
 
@@ -118,24 +117,28 @@ impl NetDb {
     /// The handle of a network, if this node is attached to it. Waits for its rows as [`attach`](Self::attach) does.
     pub async fn network(&self, network: &str) -> Result<Option<Network>, AttachError> {
         match self.network_unsynced(network).await? {
-            Some(network) => {
-                self.meet_first_peer().await?;
-                network.synced().await.map(Some)
-            }
+            Some(network) => network.synced().await.map(Some),
             None => Ok(None),
         }
     }
 
-    /// Waits until a node that is new to the cluster knows which networks its peers have.
-    async fn meet_first_peer(&self) -> Result<(), AttachError> {
-        let deadline = Instant::now() + ATTACH_TIMEOUT;
-        while self.call(|driver| driver.node.is_newcomer()).await? {
-            if Instant::now() >= deadline {
-                return Err(AttachError::NoPeer(self.unreached_peers().await?));
-            }
-            sleep(FIRST_PEER_INTERVAL).await;
-        }
-        Ok(())
+    /// Declares this node the first one with any rows, so that [`attach`](Self::attach) doesn't wait for a peer, now or
+    /// after a restart. Call it only if no other node has rows, for example when the operator passes a flag. Otherwise this
+    /// node's defaults overwrite the cluster's values when the two meet.
+    pub async fn start_alone(&self) -> Result<(), AttachError> {
+        self.mark_established().await
+    }
+
+    async fn mark_established(&self) -> Result<(), AttachError> {
+        let changed = self.change(|node, _| {
+            node.mark_established();
+            Ok::<_, Refused>(())
+        });
+        Ok(changed.await?)
+    }
+
+    async fn is_newcomer(&self) -> Result<bool, Stopped> {
+        self.call(|driver| driver.node.is_newcomer()).await
     }
 
     /// Like [`network`](Self::network), but doesn't wait for the rows.
@@ -156,20 +159,50 @@ impl Network {
     async fn synced(self) -> Result<Self, AttachError> {
         let mut most_rows = self.row_count().await?;
         loop {
-            match timeout(ATTACH_TIMEOUT, self.wait_synced()).await {
-                Ok(Ok(())) => return Ok(self),
-                Ok(Err(SyncError::NotAttached(name))) => {
-                    return Err(Refused::NotAttached(name).into());
-                }
-                Ok(Err(SyncError::Stopped(stopped))) => return Err(stopped.into()),
-                Err(_) => {}
+            if let Ok(waited) = timeout(ATTACH_TIMEOUT, self.wait_for_rows()).await {
+                return waited.map(|()| self);
             }
             let rows = self.row_count().await?;
-            if rows <= most_rows {
+            if rows > most_rows {
+                most_rows = rows;
+            } else if self.db.is_newcomer().await? && !self.has_peer().await? {
+                return Err(AttachError::NoPeer(self.db.unreached_peers().await?));
+            } else {
                 return Err(AttachError::NotSynced(self.name));
             }
-            most_rows = rows;
         }
+    }
+
+    /// A node without peers counts as in sync, so a new node also compares its rows with a peer's.
+    async fn wait_for_rows(&self) -> Result<(), AttachError> {
+        let since = self.db.cluster_time().await?;
+        loop {
+            self.wait_synced().await.map_err(|error| match error {
+                SyncError::NotAttached(name) => Refused::NotAttached(name).into(),
+                SyncError::Stopped(stopped) => AttachError::Stopped(stopped),
+            })?;
+            if !self.db.is_newcomer().await? {
+                return Ok(());
+            }
+            // The peer may fail during the comparison.
+            if self.can_learn_rows().await?
+                && self.db.has_caught_up(1, since).await?
+                && self.can_learn_rows().await?
+            {
+                return self.db.mark_established().await;
+            }
+            sleep(CATCH_UP_INTERVAL).await;
+        }
+    }
+
+    /// Whether a live peer has the network, or no member is absent that could have it.
+    async fn can_learn_rows(&self) -> Result<bool, Stopped> {
+        let is_accounted_for = |it: &MemberInfo| is_live(it) || it.state == MemberState::Left;
+        Ok(self.has_peer().await? || self.db.members().await?.iter().all(is_accounted_for))
+    }
+
+    async fn has_peer(&self) -> Result<bool, Stopped> {
+        Ok(self.info().await?.is_some_and(|info| info.peers > 0))
     }
 
     async fn row_count(&self) -> Result<usize, Stopped> {

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
 };
 
-use netdb_core::node::{CLUSTER_NETWORK, MemberState};
+use netdb_core::node::MemberState;
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
@@ -106,7 +106,6 @@ impl Driver {
     pub(crate) fn mark_caught_up(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         replica.awaits_first_peer = false;
-        self.node.mark_established();
         self.review_expected_merge();
     }
 
@@ -131,16 +130,6 @@ impl Driver {
 
     pub(crate) fn awaits_first_peer(&self) -> bool {
         self.replica.as_ref().is_some_and(|replica| replica.awaits_first_peer)
-    }
-
-    /// Ends a newcomer's wait when the cluster network is in sync with a peer. A replica that founded its own group is
-    /// always in sync, and waits for [`mark_caught_up`](Self::mark_caught_up) instead.
-    pub(super) fn review_first_contact(&mut self, synced: &Name) {
-        if synced.as_str() == CLUSTER_NETWORK
-            && self.network(synced).is_some_and(|it| it.synced && !it.alone && it.peers > 0)
-        {
-            self.node.mark_established();
-        }
     }
 
     pub(crate) fn network(&self, name: &Name) -> Option<NetworkInfo> {

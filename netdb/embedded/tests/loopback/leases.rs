@@ -241,6 +241,28 @@ mod simulated {
         println!("the longest window was {longest:?}");
     }
 
+    /// Prints the window that the crate's guarantees state.
+    #[test]
+    fn a_lease_that_is_taken_while_a_node_attaches_reaches_it_with_the_next_comparison() {
+        let mut longest = Duration::ZERO;
+        for_each_seed(seeds(), async |seed| {
+            let cluster = Cluster::new(3, seed).await;
+            let attach = async |index| {
+                cluster.node(index).attach("jobs").await.unwrap().table("leases", Lifetime::Owner)
+            };
+            let (holder, _) = (attach(0).await.unwrap(), attach(1).await);
+            cluster.converged().await;
+            holder.create("job", "").await.unwrap();
+            let (start, late) = (Instant::now(), attach(2).await.unwrap());
+            while late.get_one("job").await.unwrap().is_none() {
+                assert!(start.elapsed() < SECOND * 5);
+                sleep(Duration::from_millis(10)).await;
+            }
+            longest = longest.max(start.elapsed());
+        });
+        println!("the longest window was {longest:?}");
+    }
+
     #[test]
     fn only_a_replica_that_has_never_met_a_peer_fails_to_attach() {
         for_each_seed(0..3, async |seed| {
@@ -345,6 +367,36 @@ mod simulated {
             }
             cluster.heal();
             assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(3));
+        });
+    }
+
+    #[test]
+    fn a_new_node_attaches_through_the_only_node_that_is_back_after_a_power_cut() {
+        for_each_seed(0..3, async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            for index in 0..3 {
+                cluster.kill(index).await;
+            }
+            cluster.restart(0).await;
+            let new = cluster.add_node().await;
+            assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(3));
+        });
+    }
+
+    #[test]
+    fn a_new_node_does_not_attach_while_the_only_node_with_the_rows_is_off() {
+        for_each_seed(0..3, async |seed| {
+            // With seed 1, a node without the network stays up.
+            let mut cluster = Cluster::new(1 + usize::from(seed == 1), seed).await;
+            let table = cluster.node(0).attach("shop").await.unwrap().table("t", Lifetime::Cluster);
+            table.unwrap().upsert("k", "real").await.unwrap();
+            let new = cluster.add_node().await;
+            cluster.converged().await;
+            cluster.kill(0).await;
+            let rows = count_rows(&cluster.node(new), Lifetime::Cluster).await;
+            assert!(matches!(rows, Err(AttachError::NoPeer(_))), "{rows:?}");
+            cluster.restart(0).await;
+            assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(1));
         });
     }
 

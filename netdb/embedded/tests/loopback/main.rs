@@ -20,6 +20,8 @@ mod memory;
 #[cfg(feature = "json")]
 mod mirror;
 mod replicas;
+#[cfg(feature = "testing")]
+mod reports;
 mod requests;
 #[cfg(feature = "testing")]
 mod simulated;
