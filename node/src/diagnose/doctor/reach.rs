@@ -25,6 +25,9 @@ use crate::{
 };
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a member that gossip has already declared failed. It only tells a blocked UDP port from a host that
+/// is off.
+const FAILED_CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
 /// A member that acknowledges nothing for this long is not receiving this host's packets.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request topic that deliberately has no handler. A reachable node replies with a refusal, so a request on this
@@ -230,14 +233,22 @@ struct Groups<'a> {
 }
 
 async fn probe<'a>(db: &NetDb, others: &[&'a MemberInfo]) -> Groups<'a> {
-    let mut connected = connected_members(db, others).await;
-    let mut silent = silent_members(db).await;
     // Ping the members that gossip lists as alive too. That state may come from other members without any direct
     // contact, for example just after a join.
-    let doubtful = others
-        .iter()
-        .filter(|info| info.state == MemberState::Alive || !connected.contains(&info.member.id));
-    silent.extend(unresponsive_members(db, doubtful.map(|info| info.member.id)).await);
+    let (failed, expected): (Vec<_>, Vec<_>) =
+        others.iter().copied().partition(|info| info.state == MemberState::Failed);
+    let ids = || expected.iter().map(|info| info.member.id);
+    let (mut connected, mut silent, unresponsive) = tokio::join!(
+        connected_members(db, others),
+        silent_members(db, ids().collect()),
+        unresponsive_members(db, ids())
+    );
+    let doubtful = expected.iter().filter(|info| {
+        let node = &info.member.id;
+        unresponsive.contains(node)
+            && (info.state == MemberState::Alive || !connected.contains(node))
+    });
+    silent.extend(doubtful.chain(&failed).map(|info| info.member.id));
     // Retry TCP for the members that answered over UDP, because they may have been restarting during the first attempt.
     let mut again = others.to_vec();
     again.retain(|info| !connected.contains(&info.member.id) && !silent.contains(&info.member.id));
@@ -318,13 +329,15 @@ async fn connected_members(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeI
     let Ok(own) = db.info().await.map(|info| info.node.member.addr.ip()) else {
         return BTreeSet::new();
     };
-    let connect = async |(node, advertised)| {
+    let connect = async |(node, advertised, state)| {
         let at = routes.get(&node).copied().unwrap_or(advertised);
-        may_name(own, at.ip()) && is_port_open(at, CONNECT_TIMEOUT).await
+        let limit =
+            if state == MemberState::Failed { FAILED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
+        may_name(own, at.ip()) && is_port_open(at, limit).await
     };
-    let targets = others.iter().map(|info| (info.member.id, info.member.addr));
+    let targets = others.iter().map(|info| (info.member.id, info.member.addr, info.state));
     let results = rpc::ask_all(targets, MAX_CONCURRENT_CONNECTS, connect).await;
-    results.into_iter().filter_map(|((node, _), is_open)| is_open.then_some(node)).collect()
+    results.into_iter().filter_map(|((node, ..), is_open)| is_open.then_some(node)).collect()
 }
 
 /// Pings `members` and returns the nodes that do not respond, which may have only just stopped.
@@ -337,11 +350,12 @@ pub(crate) async fn unresponsive_members(
     results.into_iter().filter_map(|(node, result)| (result != refused).then_some(node)).collect()
 }
 
-/// Returns the members that do not acknowledge this host's packets, even if other hosts can reach them.
-async fn silent_members(db: &NetDb) -> BTreeSet<NodeId> {
+/// Returns those of `members` that do not acknowledge this host's packets, even if other hosts can reach them.
+async fn silent_members(db: &NetDb, members: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let look = async || {
         let links = db.insides().await.map_or_default(|insides| insides.node.links);
-        let silent = links.into_iter().filter(|(_, link)| !link.responsive);
+        let silent =
+            links.into_iter().filter(|(node, link)| !link.responsive && members.contains(node));
         silent.map(|(node, _)| node).collect::<BTreeSet<_>>()
     };
     let before = look().await;
