@@ -4,6 +4,7 @@
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use netnode_kernel::Namespace;
@@ -12,6 +13,7 @@ use netnode_plan::{
     records::{Mac, Protocol},
 };
 use netnode_runtime::tasks::spawn_blocking;
+use tokio::time::timeout;
 
 use super::{
     Fault,
@@ -19,6 +21,9 @@ use super::{
     probe::{self, ATTEMPTS, CLOSED_PORT, PING_ATTEMPTS, ProbeResult, Since},
     way_out::{self, End},
 };
+
+/// How long to wait for the answer to a connection that a policy denies.
+const DENIED_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The destination of a connection, which decides how it is probed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,6 +63,18 @@ pub(super) async fn check(from: &Arc<Namespace>, target: Target) -> Checked {
         Target::Exact(_, Some(port), _) => probe::port(from, (to, port).into(), protocol).await,
     };
     Checked { from: Arc::clone(from), target, to, port, protocol, since, result }
+}
+
+/// Like [`check`], for a connection that a policy denies. The probe only confirms the denial, so it doesn't wait for
+/// retransmissions.
+pub(super) async fn check_denied(from: &Arc<Namespace>, target: Target) -> Checked {
+    let ((to, port, protocol), since) = (target.parts(), Since::now());
+    timeout(DENIED_TIMEOUT, check(from, target)).await.unwrap_or_else(|_| {
+        // Silence is the normal result for a datagram.
+        let is_datagram = port.is_some() && protocol == Protocol::Udp;
+        let result = if is_datagram { ProbeResult::Sent } else { ProbeResult::TimedOut };
+        Checked { from: Arc::clone(from), target, to, port, protocol, since, result }
+    })
 }
 
 /// Probes `target` from the host's own namespace.

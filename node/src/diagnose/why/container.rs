@@ -36,6 +36,8 @@ pub(super) struct Checks<'a> {
     pub(super) source: &'a Source,
     pub(super) to: &'a Destination,
     origin: Origin,
+    /// Whether policies deny the connection to every container of the destination.
+    is_denied: bool,
     steps: Vec<Step>,
 }
 
@@ -49,7 +51,8 @@ pub(super) async fn check(
 ) -> Result<Vec<Step>, Stopped> {
     let ambiguity = ambiguity::check_destination(cluster, source, &to.host);
     let steps = source.steps.iter().chain(&ambiguity).cloned().collect();
-    let mut checks = Checks { cluster, source, to, origin: Origin::Literal, steps };
+    let mut checks =
+        Checks { cluster, source, to, origin: Origin::Literal, is_denied: false, steps };
     let (addresses, origin) = match to.address() {
         Some(address) => (vec![address], Origin::Literal),
         None => match name::resolve(&checks).await {
@@ -181,9 +184,9 @@ impl<'a> Checks<'a> {
         let (cluster, &Destination { port, protocol, .. }) = (self.cluster, self.to);
         self.steps.extend(proxy::check(self.source, &self.to.host).await);
         self.steps.extend(backends::fault_steps(cluster, all));
-        for server in all {
-            self.steps.extend(policy::ingress(self, server, to));
-        }
+        let verdicts: Vec<_> = all.iter().map(|server| policy::ingress(self, server, to)).collect();
+        self.is_denied = verdicts.iter().all(|it| it.as_ref().is_some_and(Step::is_failure));
+        self.steps.extend(verdicts.into_iter().flatten());
         let record = cluster.network(first.endpoint.network.parse().unwrap_or_default());
         let encrypted = record.is_some_and(|it| it.options.encrypted);
         let tunnelled = if record.is_some_and(|it| it.driver.is_tunnelled()) { all } else { &[] };
@@ -437,6 +440,9 @@ impl<'a> Checks<'a> {
 
     async fn probe(&self, address: IpAddr) -> Checked {
         let target = Target::Exact(address, self.to.port, self.to.protocol);
+        if self.is_denied {
+            return connection::check_denied(&self.source.namespace, target).await;
+        }
         connection::check(&self.source.namespace, target).await
     }
 
