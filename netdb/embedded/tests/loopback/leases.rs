@@ -254,10 +254,12 @@ mod simulated {
             cluster.converged().await;
             holder.create("job", "").await.unwrap();
             let (start, late) = (Instant::now(), attach(2).await.unwrap());
-            while late.get_one("job").await.unwrap().is_none() {
-                assert!(start.elapsed() < SECOND * 5);
-                sleep(Duration::from_millis(10)).await;
-            }
+            let arrival = async {
+                while late.get_one("job").await.unwrap().is_none() {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            timeout(SECOND * 5, arrival).await.unwrap();
             longest = longest.max(start.elapsed());
         });
         println!("the longest window was {longest:?}");
