@@ -40,7 +40,7 @@ const USER_NAMESPACE_TESTS: &[&str] = &[
 const USER_NAMESPACE_RUNNER: &str =
     "--config=target.'cfg(unix)'.runner='unshare --map-root-user --net --mount'";
 /// The engine tests that only long runs include: most tests that need Debian 13 or 14, and slow scenarios.
-const LONG_ENGINE_TESTS: &str = "test(/::new$|debian_13|docker_28|podman_5|compose_[25]|old_and_new_engines|^(clusters|deploy::application|deploy::silence|home_lab|kept_networks|managers|moves::databases|moves::outages|moves::sweep)::/) \
+const LONG_ENGINE_TESTS: &str = "test(/::new$|debian_13|docker_28|podman_5|compose_[25]|old_and_new_engines|^(clusters|deploy::application|deploy::silence|home_lab|kept_networks|managers|moves::databases|moves::outages|moves::sweep|uninstall)::/) \
      | test(=deploy::moving::an_unfinished_move_never_starts_a_service_on_deleted_or_other_data) \
      | test(=docker_mounts::an_endpoint_reports_an_error_if_its_containers_network_namespace_cannot_be_found)";
 
