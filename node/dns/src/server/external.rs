@@ -17,6 +17,8 @@ use crate::{
 
 /// The longest wait for the engine's resolver. Docker tries up to three servers for four seconds each.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(13);
+/// The wait for that resolver if it can't forward, and therefore answers only from its own tables.
+const ENGINE_TABLES_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Client {
     /// Whether a query is about a name that is not in the tables.
@@ -41,7 +43,12 @@ impl Client {
         if !engine.may_answer() && self.names.upstreams(false) != Upstreams::EngineOnly {
             return None;
         }
-        let response = match engine.relay(sandbox, query, ENGINE_TIMEOUT).await {
+        let relayed = tokio::select! {
+            biased;
+            relayed = engine.relay(sandbox, query, ENGINE_TIMEOUT) => relayed,
+            () = self.engine_cannot_forward(), if self.names.may_lack_gateway() => return None,
+        };
+        let response = match relayed {
             Relayed::Response(response) if !is_failure(&response) => return Some(response),
             Relayed::Absent => return None,
             _ if can_deny => return None,
@@ -51,6 +58,15 @@ impl Client {
         };
         self.forwarder.suspect_upstreams();
         Some(response)
+    }
+
+    /// Completes when the sandbox is known to have no gateway, and the engine has had time to answer from its tables.
+    /// Docker 20.10 sends no response if it has no route to any upstream resolver.
+    async fn engine_cannot_forward(&self) {
+        sleep(ENGINE_TABLES_TIMEOUT).await;
+        while matches!(self.names.upstreams(false), Upstreams::Pending | Upstreams::EngineOnly) {
+            sleep(ENGINE_TABLES_TIMEOUT).await;
+        }
     }
 
     /// Queries the sandbox's upstream resolvers directly, bypassing the container engine's resolver.
