@@ -90,7 +90,9 @@ async fn create_web(machine: &Machine, name: &str) {
     let health = ["--health-cmd=test -e /well", "--health-interval=500ms", "--health-retries=1"];
     let serve = format!("touch /well; echo {name} > /www/index.html; exec httpd -f -h /www");
     let labels = labels.each_ref().map(String::as_str);
-    let words = [&own[..], &labels, &health, &["bb", "sh", "-c", &serve]].concat();
+    // If a pause freezes a health check that is starting, Docker 20.10 delays `inspect` until that check times out.
+    let last = ["--health-timeout=10s", "bb", "sh", "-c", &serve];
+    let words = [&own[..], &labels, &health, &last].concat();
     machine.docker(&words).await.unwrap();
 }
 
