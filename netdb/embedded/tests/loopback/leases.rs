@@ -169,7 +169,7 @@ mod simulated {
         AttachError,
         testing::{Cluster, for_each_seed},
     };
-    use tokio::time::{Instant, timeout};
+    use tokio::time::{Instant, timeout, timeout_at};
 
     use super::*;
 
@@ -259,7 +259,7 @@ mod simulated {
                     sleep(Duration::from_millis(10)).await;
                 }
             };
-            timeout(SECOND * 5, arrival).await.unwrap();
+            timeout_at(start + SECOND * 5, arrival).await.unwrap();
             longest = longest.max(start.elapsed());
         });
         println!("the longest window was {longest:?}");
