@@ -15,15 +15,13 @@ use crate::linux::{
 
 /// The only chain of a counting table.
 pub(super) const CHAIN: &str = "counting";
-/// Maximum number of keys per set. Once a set is full, packets that would need a new key are not counted.
-const MAX_KEYS: u32 = 65_535;
 /// Idle time after which a key expires, in milliseconds.
 const KEY_TIMEOUT_MS: u64 = 60_000;
 
-/// Defines a dynamic set.
+/// Defines a dynamic set. The kernel limits it to 65,535 keys, and then doesn't count packets that need a new key. The
+/// set states no size, because the kernel would allocate a megabyte of buckets in advance, and visit them in every read.
 pub(super) fn set(table: &str, name: &str, key: &[Field]) -> Attributes {
     encode::define_set(table, name, set::TIMED | set::DYNAMIC, key, &[])
-        .nest(set::DESCRIPTION, Attributes::default().number(set::SIZE, MAX_KEYS))
         .bytes(set::TIMEOUT, &KEY_TIMEOUT_MS.to_be_bytes())
 }
 

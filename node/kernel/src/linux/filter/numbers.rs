@@ -93,9 +93,6 @@ pub(super) mod set {
     pub(in super::super) const DATA_TYPE: u16 = 6;
     pub(in super::super) const DATA_LEN: u16 = 7;
     pub(in super::super) const ID: u16 = 10;
-    pub(in super::super) const DESCRIPTION: u16 = 9;
-    /// The maximum number of elements, nested in `DESCRIPTION`.
-    pub(in super::super) const SIZE: u16 = 1;
     pub(in super::super) const TIMEOUT: u16 = 11;
     pub(in super::super) const USERDATA: u16 = 13;
     /// `NFT_SET_ANONYMOUS | NFT_SET_CONSTANT`.
