@@ -103,6 +103,8 @@ pub struct Allocator<Q, T> {
     /// When to next check whether this node is running low on free numbers in any space, and should prefetch more from
     /// its peers.
     next_prefetch: Time,
+    /// When the latest prefetch began.
+    last_search: Time,
     /// Restored allocations for spaces that are not open yet.
     restored: BTreeMap<SpaceId, Vec<u128>>,
     peer_requests: BTreeMap<u64, Q>,
@@ -130,6 +132,7 @@ impl<Q, T> Allocator<Q, T> {
             departing: BTreeSet::new(),
             next_peers: None,
             next_prefetch: now + prefetch::RESERVE_CHECK_INTERVAL,
+            last_search: now,
             restored: BTreeMap::new(),
             peer_requests: BTreeMap::new(),
             last_request_handle: 0,

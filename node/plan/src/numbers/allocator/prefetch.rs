@@ -20,7 +20,8 @@ impl<Q, T> Allocator<Q, T> {
     /// Brings the next prefetch forward after an allocation space has been created. The creator initially holds the
     /// whole space, so this node should obtain a range while the creator is still running.
     pub(super) fn prefetch_soon(&mut self, now: Time) {
-        self.next_prefetch = self.next_prefetch.min(now + self.search_spacing());
+        self.next_prefetch =
+            self.next_prefetch.min(now.max(self.last_search + self.search_spacing()));
     }
 
     fn search_spacing(&self) -> Duration {
@@ -40,7 +41,7 @@ impl<Q, T> Allocator<Q, T> {
             let mut shared = self.spaces.iter_mut().filter(|(_, open)| !open.is_local);
             let short = shared.find_map(|(id, open)| open.ring.acquire(now).then_some(*id));
             if let Some(id) = short {
-                wait = pace;
+                (wait, self.last_search) = (pace, now);
                 self.drain(now, id);
             }
         }

@@ -4,6 +4,7 @@
 
 use alloc::{collections::BTreeMap, vec::Vec};
 use core::{
+    mem,
     ops::{Range, RangeInclusive},
     time::Duration,
 };
@@ -22,6 +23,8 @@ use super::{
 pub const MAX_ROWS: usize = 65_536;
 /// Maximum number of peer requests whose replies wait for the row of one range transfer to reach the disk.
 const MAX_WAITING_PER_PROMISE: usize = 16;
+/// Maximum number of requests that wait for a range to become writable. Further peers are told to retry.
+const MAX_POSTPONED: usize = 16;
 /// Maximum number of range transfers that are confirmed to their recipients in one timer tick.
 const MAX_OFFERS: usize = 64;
 /// When a leaving node hands over a range, it splits off a run of free numbers only if the run is at least
@@ -36,9 +39,65 @@ type GrantResult = Result<u128, Reply>;
 pub(super) struct Grants {
     /// The reply handles of the waiting peer requests, by the first number of the range that is being transferred.
     waiting: BTreeMap<u128, Vec<u64>>,
+    /// The requests that wait for pending writes.
+    postponed: Vec<ShareRequest>,
+}
+
+/// A peer's request for free numbers.
+#[derive(Debug)]
+pub(super) struct ShareRequest {
+    pub(super) from: NodeId,
+    pub(super) wanted: RangeInclusive<u128>,
+    pub(super) handle: u64,
+    pub(super) received: Time,
 }
 
 impl Grants {
+    /// Grants free numbers to a peer. A range can't be split while it is being written, and all peers ask at once for a
+    /// new space. Their requests therefore wait for the pending writes, instead of being retried after a tick.
+    pub(super) fn share(
+        &mut self,
+        now: Time,
+        request: ShareRequest,
+        ledger: &mut Ledger,
+        members: &Members,
+        outbox: &mut Outbox,
+    ) {
+        if !ledger.mode.is_active() || !members.may_exchange_with(request.from) {
+            return outbox.reply(request.handle, Reply::later(TICK_INTERVAL));
+        }
+        let promise =
+            promise_share(now, request.from, request.wanted.clone(), ledger, members, outbox);
+        if promise.is_err() && !ledger.writes().is_empty() && self.postponed.len() < MAX_POSTPONED {
+            return self.postponed.push(request);
+        }
+        self.respond(request.handle, promise, ledger, outbox);
+    }
+
+    /// Handles the postponed requests again. Call this after each write has ended.
+    pub(super) fn resume(
+        &mut self,
+        now: Time,
+        ledger: &mut Ledger,
+        members: &Members,
+        outbox: &mut Outbox,
+    ) {
+        for request in mem::take(&mut self.postponed) {
+            self.share(now, request, ledger, members, outbox);
+        }
+    }
+
+    pub(super) fn has_postponed(&self) -> bool {
+        !self.postponed.is_empty()
+    }
+
+    /// Declines the requests that have been postponed for a whole tick, so that a slow disk doesn't keep peers waiting.
+    pub(super) fn decline_overdue(&mut self, now: Time, outbox: &mut Outbox) {
+        for request in self.postponed.extract_if(.., |it| it.received + TICK_INTERVAL <= now) {
+            outbox.reply(request.handle, Reply::later(TICK_INTERVAL));
+        }
+    }
+
     /// Replies to a peer's request for a range. If the request was granted but the transfer is not yet on disk, queues
     /// the reply instead.
     pub(super) fn respond(

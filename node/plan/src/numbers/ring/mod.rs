@@ -66,18 +66,6 @@ use core::{mem, ops::Range, time::Duration};
 use netdb_gossip_core::identity::NodeId;
 pub use netdb_gossip_core::time::Time;
 
-use self::{
-    grant::Grants,
-    incoming::{Confirmation, Incoming},
-    ledger::Ledger,
-    members::Members,
-    order::AllocationOrder,
-    outbox::{Outbox, Purpose},
-    requests::Requests,
-    search::Search,
-    takeover::Takeover,
-    writes::FollowUp,
-};
 pub use self::{
     grant::MAX_ROWS,
     io::{Figures, Output, Refusal, Report, Requested, Share, TakeoverError, Usage},
@@ -87,6 +75,18 @@ pub use self::{
     row::{MAX_DOWN, MAX_SPACE_ID, Row, State, key, parse_key},
     space::{Config, DEFAULT_REST, MAX_RESERVED, Space, SpaceError},
     takeover::{Heir, Inherited},
+};
+use self::{
+    grant::{Grants, ShareRequest},
+    incoming::{Confirmation, Incoming},
+    ledger::Ledger,
+    members::Members,
+    order::AllocationOrder,
+    outbox::{Outbox, Purpose},
+    requests::Requests,
+    search::Search,
+    takeover::Takeover,
+    writes::FollowUp,
 };
 
 /// Interval between timeouts while work is in progress, and the default retry delay.
@@ -270,6 +270,7 @@ impl Ring {
         self.grants.reply_to_waiting(write.start, &mut self.ledger, &mut self.outbox);
         self.search.handle_range_arrival();
         self.advance_and_search(now);
+        self.grants.resume(now, &mut self.ledger, &self.members, &mut self.outbox);
     }
 
     /// Handles a write that the table refused. `shown` is the row's current value in the table.
@@ -285,6 +286,7 @@ impl Ring {
             self.apply_row(now, write.start, shown);
             self.grants.defer_waiting(write.start, &mut self.outbox);
         }
+        self.grants.resume(now, &mut self.ledger, &self.members, &mut self.outbox);
     }
 
     /// Records the node whose endpoint uses a number, or `None` if no endpoint uses it any more.
@@ -314,9 +316,9 @@ impl Ring {
                 outbox.reply(handle, Reply::later(TICK_INTERVAL));
             }
             Ask::Share { least, most } => {
-                let promise =
-                    grant::promise_share(now, from, least..=most.max(1), ledger, members, outbox);
-                grants.respond(handle, promise, ledger, outbox);
+                let request =
+                    ShareRequest { from, wanted: least..=most.max(1), handle, received: now };
+                grants.share(now, request, ledger, members, outbox);
             }
             Ask::Exact(n) => {
                 let promise = grant::promise_number(from, n, ledger, outbox);
@@ -429,8 +431,10 @@ impl Ring {
 
     /// The deadline for the next call to [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Time {
-        let busy =
-            !self.requests.is_empty() || self.search.is_running() || self.ledger.needs_tick();
+        let busy = !self.requests.is_empty()
+            || self.search.is_running()
+            || self.ledger.needs_tick()
+            || self.grants.has_postponed();
         let next_tidy = self.last_tidy + TIDY_INTERVAL;
         if busy { next_tidy.min(self.last_tick + TICK_INTERVAL) } else { next_tidy }
     }
@@ -488,6 +492,7 @@ impl Ring {
     fn tick(&mut self, now: Time) {
         let Self { ledger, members, outbox, .. } = self;
         self.requests.expire(now, || self.search.refusal(ledger, members), ledger, outbox);
+        self.grants.decline_overdue(now, outbox);
         if ledger.mode.synced {
             ledger.repair(now, outbox);
             self.takeover.accept_inherited(now, ledger, members, outbox);

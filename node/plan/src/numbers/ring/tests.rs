@@ -58,6 +58,17 @@ fn node_obtains_at_most_half_of_a_peers_free_addresses_in_one_round_trip() {
 }
 
 #[test]
+fn nodes_that_ask_for_a_new_space_together_get_their_ranges_without_a_retry() {
+    let mut net = Net::new(5, &space(1000));
+    net.manual = true;
+    for host in 1..5 {
+        assert!(net.with(host, Ring::acquire));
+    }
+    net.settle();
+    assert_eq!((net.ring(0).usage().holders.len(), net.asks), (5, 4));
+}
+
+#[test]
 fn specific_address_in_another_nodes_range_is_transferred_if_free_and_refused_if_used() {
     let mut net = Net::new(2, &space(1 << 64));
     net.prefetches = true;
