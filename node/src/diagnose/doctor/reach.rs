@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::{
     Inputs, back, fault, other_members, refused,
     remote::{self, BlockedTransport, HostDiagnosis},
-    underlay, warning, with_command,
+    underlay, warning, wireguard, with_command,
 };
 use crate::{
     cluster::{
@@ -24,10 +24,10 @@ use crate::{
     diagnose::{Context, probe::is_port_open, survivors::hosts, uplink},
 };
 
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a member that gossip has already declared failed. It only tells a blocked UDP port from a host that
 /// is off.
-const FAILED_CONNECT_TIMEOUT: Duration = Duration::from_millis(750);
+const FAILED_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 /// A member that acknowledges nothing for this long is not receiving this host's packets.
 const ACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// A request topic that deliberately has no handler. A reachable node replies with a refusal, so a request on this
@@ -55,6 +55,8 @@ pub(super) struct Reach {
     unreached: Vec<Finding>,
     /// The IDs of the completely unreachable members.
     down: BTreeSet<NodeId>,
+    /// Members that are unreachable through WireGuard, but accept connections outside it.
+    pub(super) running_outside: BTreeSet<NodeId>,
     /// Causes that other members have found on their own hosts.
     remote_findings: Vec<Finding>,
     /// The members that reject this host. Set only if no other member responds.
@@ -85,8 +87,17 @@ impl Reach {
 /// Connects to the other members, and asks some of them to connect back.
 pub(super) async fn test(context: &Context, members: Vec<MemberInfo>) -> Reach {
     let inbound = back::test_inbound(&context.db, &members);
-    let (reach, no_inbound_tcp) = tokio::join!(check_reachability(context, &members), inbound);
-    Reach { members, no_inbound_tcp, ..reach }
+    // Test the members that are known to be absent outside the tunnel at the same time, so that the timeouts overlap.
+    let absent =
+        members.iter().filter(|it| !matches!(it.state, MemberState::Alive | MemberState::Left));
+    let absent = absent.map(|it| it.member.id).collect();
+    let outside = |down| wireguard::running_outside(&context.wireguard, &members, down);
+    let (reach, no_inbound_tcp, mut running_outside) =
+        tokio::join!(check_reachability(context, &members), inbound, outside(&absent));
+    if !reach.down.is_subset(&absent) {
+        running_outside = outside(&reach.down).await;
+    }
+    Reach { members, no_inbound_tcp, running_outside, ..reach }
 }
 
 /// Reports the results of [`test()`]. Omits the symptoms of this host's own firewall, which would wrongly point the
@@ -331,13 +342,15 @@ async fn connected_members(db: &NetDb, others: &[&MemberInfo]) -> BTreeSet<NodeI
     };
     let connect = async |(node, advertised, state)| {
         let at = routes.get(&node).copied().unwrap_or(advertised);
-        let limit =
-            if state == MemberState::Failed { FAILED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
-        may_name(own, at.ip()) && is_port_open(at, limit).await
+        may_name(own, at.ip()) && is_port_open(at, connect_timeout(state)).await
     };
     let targets = others.iter().map(|info| (info.member.id, info.member.addr, info.state));
     let results = rpc::ask_all(targets, MAX_CONCURRENT_CONNECTS, connect).await;
     results.into_iter().filter_map(|((node, ..), is_open)| is_open.then_some(node)).collect()
+}
+
+pub(super) fn connect_timeout(state: MemberState) -> Duration {
+    if state == MemberState::Failed { FAILED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT }
 }
 
 /// Pings `members` and returns the nodes that do not respond, which may have only just stopped.

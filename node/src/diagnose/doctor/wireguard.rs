@@ -53,12 +53,15 @@ enum Presence {
 }
 
 /// Returns those of the members in `down` whose TCP port is open outside the tunnel.
-async fn running_outside(
+pub(super) async fn running_outside(
     wireguard: &WireGuard,
     members: &[MemberInfo],
     down: &BTreeSet<NodeId>,
 ) -> BTreeSet<NodeId> {
     let address = |info: &MemberInfo| wireguard.shown_address(&info.member);
+    if wireguard.status().own.stage == Stage::Off {
+        return BTreeSet::new();
+    }
     // An address that another member uses now says nothing about the member that had it before.
     let (silent, others): (Vec<_>, Vec<_>) =
         members.iter().partition(|info| down.contains(&info.member.id));
@@ -69,10 +72,11 @@ async fn running_outside(
         let at = address(info);
         may_name(own, at.ip()) && !taken.contains(&at)
     };
-    let targets = silent.into_iter().filter(may_test).map(|info| (info.member.id, address(info)));
-    let test = |(_, at)| is_port_open(at, reach::CONNECT_TIMEOUT);
+    let targets = silent.into_iter().filter(may_test);
+    let targets: Vec<_> = targets.map(|it| (it.member.id, address(it), it.state)).collect();
+    let test = |(_, at, state)| is_port_open(at, reach::connect_timeout(state));
     let tested = rpc::ask_all(targets, MAX_PORT_TESTS, test).await;
-    tested.into_iter().filter_map(|((id, _), is_open)| is_open.then_some(id)).collect()
+    tested.into_iter().filter_map(|((id, ..), is_open)| is_open.then_some(id)).collect()
 }
 
 /// Reports relayed and broken WireGuard paths.
@@ -99,7 +103,7 @@ pub(super) async fn examine(inputs: &Inputs<'_>) -> Result<Vec<Finding>, Stopped
     let mut reasons: BTreeMap<(bool, String), Vec<String>> = BTreeMap::new();
     let all = shown.paths.keys().filter_map(|node| wireguard.announcement(*node));
     let has_public = all.chain([shown.own.clone()]).any(|host| host.is_public);
-    let running = running_outside(wireguard, members, &down).await;
+    let running = &down & &inputs.reach.running_outside;
     for info in members.iter().filter(|info| !is_clear(info.member.id)) {
         let node = info.member.id;
         let (Some(path), Some(other)) = (shown.paths.get(&node), wireguard.announcement(node))

@@ -119,6 +119,9 @@ impl<'a> Checks<'a> {
         let Some(v6) = v6.filter(|_| first.is_ipv4() && self.to.port.is_some()) else {
             return Some((first, None));
         };
+        if self.denies(first) && self.denies(v6) {
+            return Some((first, None));
+        }
         let (by_v4, by_v6) = tokio::join!(self.probe(first), self.probe(v6));
         let (works, failed) = match (by_v4.result.is_failure(), by_v6.result.is_failure()) {
             (false, true) => (first, by_v6),
@@ -130,6 +133,18 @@ impl<'a> Checks<'a> {
              IPv4 and IPv6.",
         );
         Some((works, Some(warning)))
+    }
+
+    /// Whether the ingress rules of every container behind an address deny the connection.
+    fn denies(&self, at: IpAddr) -> bool {
+        let servers = match self.source.services(self.cluster).find(|it| it.vips.contains(&at)) {
+            Some(service) => self.cluster.backends(service),
+            None => self.source.peers(self.cluster).filter(|it| it.has_address(at)).collect(),
+        };
+        let denies = |server: &&Container| {
+            policy::ingress(self, server, at).is_some_and(|it| it.is_failure())
+        };
+        !servers.is_empty() && servers.iter().all(denies)
     }
 
     async fn check_service(&mut self, service: &ServiceRecord, vip: IpAddr) -> Result<(), Stopped> {
