@@ -112,7 +112,7 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
 /// Returns the health check ports to listen on. If two services claim the same port, only the service that wins the
 /// conflict gets it.
 fn desired_ports(all: &All) -> BTreeMap<(u16, ServiceId), String> {
-    let ports = all.with_ports().filter_map(|(id, listed)| {
+    let ports = all.in_mesh().filter_map(|(id, listed)| {
         let port: PublishedPort = listed.record.health()?;
         let lost = listed.conflicts.iter().any(|conflict| conflict.claim == Claim::Port(port));
         (!lost).then(|| ((port.published, id), listed.record.name.to_string()))

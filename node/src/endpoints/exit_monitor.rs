@@ -11,7 +11,7 @@ use std::{
 use netnode_api::doctor::Cause;
 use netnode_kernel::{is_v6_disabled, keep_udp_reply_source};
 use netnode_plan::{
-    host::planner::{EgressLink, Local, Locals},
+    host::planner::{EgressLink, Local, Locals, locals_with_ports},
     records::{EndpointId, Protocol},
     tables,
 };
@@ -45,20 +45,20 @@ impl Endpoints {
                 changed = snapshot.changed() => if changed.is_ok() { false } else { return },
             };
             let locals = self.planning.locals();
+            let with_ports = locals_with_ports(&locals, &services.all());
             if is_due {
                 // Clear the cache so that the rules are installed again, in case a container has flushed them.
                 served.clear();
                 self.limit_all(&locals).await;
-                // The endpoint that has a container's gateway link may not be the endpoint that has its ports.
-                let with_ports = locals.values().filter(|it| it.may_have_ports());
-                let with_ports: BTreeSet<&String> = with_ports.map(|it| &it.netns).collect();
-                for (id, local) in locals.iter() {
-                    if with_ports.contains(&local.netns) {
-                        self.update_v6(*id, local).await;
-                    }
+                // The `ports:` of a Docker container use its gateway link too.
+                let has_ports = |(id, it): &(&EndpointId, &Local)| {
+                    it.handed_over || with_ports.contains_key(id)
+                };
+                for (id, local) in locals.iter().filter(has_ports) {
+                    self.update_v6(*id, local).await;
                 }
             }
-            let new = &udp_servers(&locals, &services.all()) - &served;
+            let new = &udp_servers(&with_ports, &services.all()) - &served;
             if is_due || !new.is_empty() {
                 served.extend(new.iter().cloned());
                 self.keep_reply_sources(new).await;

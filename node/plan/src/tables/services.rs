@@ -178,8 +178,13 @@ impl Services {
         on.map(|((_, id), listed)| (*id, listed))
     }
 
-    /// The services that have ingress ports or a health check port.
+    /// The services that publish a port in any mode, or have a health check port.
     pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
+        self.iter().filter(|(_, it)| !it.record.ports.is_empty() || it.record.health().is_some())
+    }
+
+    /// The services that have ingress ports or a health check port. Unlike [`Self::with_ports`], this uses an index.
+    pub fn in_mesh(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
         let ids = self.claims.claimants_from(&Key::Ports(Protocol::Tcp));
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
     }
@@ -436,7 +441,7 @@ mod tests {
                 prop_assert!(services.on(network).eq(on));
             }
             let with_ports = services.iter().filter(|(_, listed)| !listed.record.ports.is_empty());
-            prop_assert!(services.with_ports().eq(with_ports));
+            prop_assert!(services.in_mesh().eq(with_ports));
             for (id, record) in &rows {
                 let conflicts = &services.get(*id).unwrap().conflicts;
                 prop_assert_eq!(&services.taken(Some(*id), record), conflicts);

@@ -10,7 +10,7 @@ use core::{mem, net::IpAddr};
 
 use ipnet::IpNet;
 
-use super::{Local, Plan, Planner, State};
+use super::{Local, Locals, Plan, Planner, State};
 use crate::{
     access::{Identity, Rule, Rules, Source, Workload},
     cow_map::CowMap,
@@ -58,6 +58,7 @@ impl Planner {
     pub(super) fn plan_overlay_access(&mut self, plan: &mut Plan) {
         let mut before = mem::take(&mut self.overlay_access);
         let wanted = Arc::make_mut(&mut plan.desired);
+        let outdated = self.locals.filtered(|_, it| self.outdated.containers.contains(&it.netns));
         for (&id, network) in &self.networks {
             let place = Netns::Network(id);
             let listed = self.catalog.get(id).filter(|it| it.record.supports_policies());
@@ -65,7 +66,7 @@ impl Planner {
                 continue;
             };
             let before = before.remove(&id).filter(|_| !self.outdated.all);
-            let mut access = self.update_access(id, before, &network.lost);
+            let mut access = self.update_access(id, before, &network.lost, &outdated);
             access.binds_addresses |= listed.record.options.is_isolated();
             if access.tracking == Some(BridgeTracking::Netfilter)
                 && let Some(bridge) =
@@ -92,8 +93,10 @@ impl Planner {
         network: NetworkId,
         before: Option<OverlayAccess>,
         lost: &Lost,
+        outdated: &Locals,
     ) -> OverlayAccess {
-        let is_new = before.is_none();
+        let (is_new, candidates) =
+            (before.is_none(), if before.is_none() { &self.locals } else { outdated });
         let OverlayAccess { mut ports, mut members, tracking: was_tracking, .. } =
             before.unwrap_or_default();
         if is_new || !self.outdated.containers.is_empty() {
@@ -102,10 +105,8 @@ impl Planner {
             for id in ports.keys().copied().filter(is_gone).collect::<Vec<_>>() {
                 ports.remove(&id);
             }
-            for (id, local) in self.locals.iter().filter(|(_, it)| it.network == network) {
-                if is_new || self.outdated.containers.contains(&local.netns) {
-                    ports.extend(self.overlay_port(*id, local, lost).map(|port| (*id, port)));
-                }
+            for (id, local) in candidates.iter().filter(|(_, it)| it.network == network) {
+                ports.extend(self.overlay_port(*id, local, lost).map(|port| (*id, port)));
             }
         }
         let is_restricted = ports.values().any(|it| matches!(it.mode, PortMode::Restricted(_)));

@@ -29,7 +29,7 @@ use crate::{
         publish::{Published, lead_to},
     },
     records::{EndpointId, LinkName, NetworkId, NetworkRecord},
-    tables::catalog::Catalog,
+    tables::{catalog::Catalog, services::Services},
 };
 
 /// Decides which of a container's endpoints holds the default route, and which holds the link to the gateway bridge.
@@ -123,8 +123,12 @@ pub fn unreached(
 }
 
 /// All endpoints of the containers that may have published ports.
-pub(super) fn locals_with_ports(locals: &Locals) -> Locals {
-    let sandboxes = locals.values().filter(|local| local.may_have_ports());
+pub fn locals_with_ports(locals: &Locals, services: &Services) -> Locals {
+    let with_ports: BTreeSet<_> = services.with_ports().map(|(_, it)| &it.record.name).collect();
+    let sandboxes = locals.values().filter(|local| {
+        !local.published.is_empty()
+            || local.backend.as_ref().is_some_and(|it| with_ports.contains(&it.service))
+    });
     let sandboxes: BTreeSet<&str> = sandboxes.map(|local| &*local.netns).collect();
     locals.filtered(|_, local| sandboxes.contains(&*local.netns))
 }

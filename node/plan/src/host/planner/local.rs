@@ -415,11 +415,6 @@ impl Local {
         }
     }
 
-    /// Whether host ports may forward to this endpoint.
-    pub fn may_have_ports(&self) -> bool {
-        self.backend.is_some() || !self.published.is_empty()
-    }
-
     /// Builds the row to publish for this endpoint, given this host's tunnel addresses and tunnel MTU.
     pub fn record(&self, tunnels: &[IpAddr], mtu: u32) -> EndpointRecord {
         EndpointRecord {

@@ -59,8 +59,8 @@ use access_host::HostAccessPlan;
 use containers::Containers;
 pub use containers::Forwards;
 pub use docker_ports::DockerPortRules;
-use egress::{EgressInterfaces, locals_with_ports};
-pub use egress::{lacks_link, settle, unreached, withdraw_ipv6_exit};
+use egress::EgressInterfaces;
+pub use egress::{lacks_link, locals_with_ports, settle, unreached, withdraw_ipv6_exit};
 pub use ingress::{mesh_rows, shares};
 pub use local::{EgressLink, Local, Locals, ResolvConf, Taken};
 pub use networks::ETHERNET_MTU;
@@ -467,7 +467,7 @@ impl Planner {
     /// Computes a new plan. `busy` lists the unavailable ports among [`Planner::ports_to_try`].
     pub fn plan(&mut self, busy: &Busy) -> &Plan {
         let mut plan = Plan::default();
-        let locals_with_ports = locals_with_ports(&self.locals);
+        let locals_with_ports = locals_with_ports(&self.locals, &self.services);
         let exits = EgressInterfaces::new(&locals_with_ports, &self.catalog);
         self.plan_host_ports(busy, &exits, &mut plan);
         self.plan_mesh_ports(busy, &exits, &mut plan);

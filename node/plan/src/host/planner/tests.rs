@@ -293,6 +293,17 @@ fn endpoint_plan_includes_links_load_balancing_and_ports() {
 }
 
 #[test]
+fn a_service_with_only_host_mode_ports_publishes_them() {
+    let mut record = services().iter().next().unwrap().1.record.clone();
+    record.ports.retain(|it| it.mode == PublishMode::Host);
+    let mut planner = planner();
+    planner.handle_services(Arc::new(Services::new([(ServiceId([1; 16]), record)])));
+    planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
+    assert_eq!(planner.ports_to_try().len(), 1);
+    assert_eq!(planner.plan(&Busy::new()).ports.given[&id(2)].len(), 1);
+}
+
+#[test]
 fn port_used_by_another_process_is_published_only_once_free() {
     let mut planner = planner();
     planner.handle_locals(Arc::new([(id(2), local(WEB, 2))].into()));
