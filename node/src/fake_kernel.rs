@@ -23,6 +23,10 @@ pub(crate) struct Fake {
     pub(crate) model: Model,
     /// Number of calls of `look`.
     pub(crate) looks: u32,
+    /// The number of sandboxes that `look` has read.
+    pub(crate) sandbox_reads: usize,
+    /// The number of reads of the host's ruleset.
+    pub(crate) host_ruleset_reads: u32,
     /// Simulates a kernel that lacks this nftables expression: any transaction that uses it is rejected.
     pub(crate) unsupported: Option<Expr>,
 }
@@ -31,7 +35,7 @@ impl Default for Fake {
     fn default() -> Self {
         let mut model = Model::default();
         model.seen.insert(Netns::Host, [].into());
-        Self { model, looks: 0, unsupported: None }
+        Self { model, looks: 0, sandbox_reads: 0, host_ruleset_reads: 0, unsupported: None }
     }
 }
 
@@ -47,6 +51,7 @@ impl Fake {
 impl Kernel for Fake {
     fn look(&mut self, sandboxes: &BTreeSet<String>) -> Result<Seen, KernelError> {
         self.looks += 1;
+        self.sandbox_reads += sandboxes.len();
         let mut seen = self.model.seen.clone();
         seen.retain(|at, _| !matches!(at, Netns::Sandbox(path) if !sandboxes.contains(path)));
         Ok(seen)
@@ -60,6 +65,7 @@ impl Kernel for Fake {
     }
 
     fn firewall(&mut self, at: &Netns) -> Result<SeenFirewall, KernelError> {
+        self.host_ruleset_reads += u32::from(*at == Netns::Host);
         Ok(self.model.firewalls.entry(at.clone()).or_default().clone())
     }
 

@@ -6,33 +6,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    mem,
     net::IpAddr,
 };
 
 use netnode_kernel::{Failure, Kernel, KernelError};
 use netnode_plan::host::{
-    firewall::{self, ConntrackFlush, Edits, Firewall, Layer, next_generation},
+    firewall::{self, Edits, Firewall, next_generation},
     lb::Balance,
     links::{Netns, Seen},
     reconcile::Action,
 };
 
-use super::view::KernelView;
+use super::{host_filter::HostFilter, view::KernelView};
 
-/// The applied ruleset of each sandbox, and the host's NAT state at the last conntrack flush.
+/// The applied ruleset of each sandbox and of the host.
 #[derive(Debug, Default)]
 pub(super) struct FilterCache {
     applied: BTreeMap<Netns, AppliedFilter>,
-    flush: Option<ConntrackFlush>,
-    /// Whether the host's nftables rules had to be restored since the last conntrack flush was planned. Connections may
-    /// have bypassed NAT in the meantime, so the next flush must remove their entries.
-    pub(super) rules_were_missing: bool,
-    /// Whether the host had our `inet` table at the last read.
-    has_host_table: bool,
-    /// The number of times that another program has deleted netnode's `inet` table on the host while the table was
-    /// needed.
-    pub(super) removals: u32,
+    pub(super) host: HostFilter,
 }
 
 /// The ruleset that was last applied to a sandbox.
@@ -122,41 +113,6 @@ impl FilterCache {
         }
         steps.retain(|step| !step.actions.is_empty());
         Some(steps)
-    }
-
-    /// Plans the removal of conntrack entries that contradict the host's desired rules. If rules were
-    /// missing, as at startup, connections may have bypassed NAT.
-    pub(super) fn plan_flush(
-        &mut self,
-        wanted: &firewall::Wanted,
-        rules_were_missing: bool,
-    ) -> Option<Action> {
-        let rules_were_missing = rules_were_missing | mem::take(&mut self.rules_were_missing);
-        let now = ConntrackFlush::of(wanted.host()?);
-        let mut ends = self.flush.as_ref().and_then(|before| now.ends_of(before));
-        if ends.is_none() && rules_were_missing {
-            ends = now.untranslated();
-        }
-        let Some(flush) = ends else {
-            self.flush = Some(now);
-            return None;
-        };
-        Some(Action::FlushConntrack { at: Netns::Host, flush: flush.into() })
-    }
-
-    /// Notices when another program has removed the host's rules.
-    pub(super) fn observe_host(&mut self, found: &firewall::Seen, wanted: &firewall::Wanted) {
-        let has_table =
-            found.get(&Netns::Host).is_some_and(|it| it.ours.contains_key(&Layer::Packets));
-        let is_needed =
-            wanted.host().is_some_and(|it| !it.bridges.is_empty() || it.host_access.is_some());
-        let was_there = mem::replace(&mut self.has_host_table, has_table && is_needed);
-        self.removals = self.removals.wrapping_add((was_there && is_needed && !has_table).into());
-    }
-
-    /// Records that the planned conntrack flush succeeded.
-    pub(super) fn record_flush(&mut self, wanted: &firewall::Wanted) {
-        self.flush = wanted.host().map(ConntrackFlush::of);
     }
 
     /// Caches the results of applied updates, and invalidates the sandboxes whose update failed.

@@ -20,6 +20,7 @@
 mod access_overlay;
 mod filters;
 pub(crate) mod firewall;
+mod host_filter;
 pub(crate) mod ipsec;
 pub(crate) mod paths;
 pub(crate) mod planning;

@@ -2,6 +2,8 @@
 //! the result. The loop in [`reconciler`](super::reconciler) decides when to run it.
 
 mod comparer;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -120,19 +122,17 @@ fn compare(
     for round in 0..=MAX_ROUNDS {
         let seen = view.seen();
         // Install firewall rules before creating the links that they protect.
-        let filters = read_host_firewall(kernel, &wanted.firewalls, seen)?;
-        let host_rules = plan_filters(&wanted.firewalls, &filters, seen);
-        filter_cache.observe_host(&filters, &wanted.firewalls);
-        let rules_were_missing = !host_rules.is_empty();
+        let host_rules =
+            filter_cache.host.plan(kernel, &wanted.firewalls, seen, view.is_trusted())?;
         let plan = view.plan(&wanted.links);
         report.obstacles = plan.obstacles;
         let mut steps = filter_cache.plan(kernel, &wanted.firewalls, &view)?;
         report.pending = order_actions(plan.actions, &mut steps);
         report.pending.splice(..0, host_rules);
         report.pending.extend(plan_policy_routing(kernel, wanted, seen)?);
-        let flush = filter_cache.plan_flush(&wanted.firewalls, rules_were_missing);
+        let flush = filter_cache.host.plan_flush(&wanted.firewalls);
         report.pending.extend(flush.clone());
-        if let Some(host) = filters.get(&Netns::Host) {
+        if let Some(host) = filter_cache.host.found() {
             report.pending.sort_by_key(|action| !precedes_rules(action, wanted, seen, host));
         }
         let settled = report.is_settled();
@@ -147,15 +147,17 @@ fn compare(
             }
             let failures: Vec<&Action> = report.failures.iter().map(|f| &f.action).collect();
             if flush.as_ref().is_some_and(|end| !failures.contains(&end)) {
-                filter_cache.record_flush(&wanted.firewalls);
+                filter_cache.host.record_flush(&wanted.firewalls);
             }
         }
-        // Enable forwarding only after the rules that block unwanted traffic are installed.
-        report.closed = enable_forwarding(kernel, wanted, seen).err();
         if settled || round == MAX_ROUNDS {
+            // Enable forwarding only after the rules that block unwanted traffic are installed.
+            report.closed = enable_forwarding(kernel, wanted, seen).err();
             break;
         }
-        let known = report.failures.is_empty() && view.record_if_partial(&report.pending, wanted);
+        // A full scan also verifies its changes with a full scan.
+        let attempt = (&*report.pending, &*report.failures);
+        let known = !view.is_full_scan() && view.record_attempt(kernel, attempt, wanted)?;
         // Free the applied actions before reading the kernel, because both can take megabytes.
         report.pending = Vec::new();
         if !known {
@@ -265,24 +267,6 @@ fn order_actions(mut links: Vec<Action>, steps: &mut [FilterUpdate]) -> Vec<Acti
     links
 }
 
-/// Reads the host's ruleset, if the host has a desired firewall.
-fn read_host_firewall(
-    kernel: &mut impl Kernel,
-    wanted: &firewall::Wanted,
-    seen: &Seen,
-) -> Result<firewall::Seen, KernelError> {
-    let Some(firewall) = wanted.get(&Netns::Host).filter(|_| seen.contains_key(&Netns::Host))
-    else {
-        return Ok(firewall::Seen::new());
-    };
-    match kernel.firewall(&Netns::Host) {
-        Ok(found) => Ok([(Netns::Host, found)].into()),
-        // A kernel without nftables has no rules to remove.
-        Err(_) if firewall.is_empty() => Ok(firewall::Seen::new()),
-        Err(error) => Err(error),
-    }
-}
-
 fn enable_forwarding(
     kernel: &mut impl Kernel,
     wanted: &Desired,
@@ -290,188 +274,4 @@ fn enable_forwarding(
 ) -> Result<(), KernelError> {
     kernel.forward(&wanted.forwarded(), seen)?;
     if wanted.forwards_v6_internally() { kernel.forward_v6_internally() } else { Ok(()) }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use netnode_plan::{
-        host::links::{Kind, Link, Links, Mark, SeenLink, Wanted},
-        records::{Family, LinkName, Mac, NetworkId},
-    };
-
-    use super::{comparer::SANDBOXES_PER_SCAN, *};
-    use crate::fake_kernel::Fake;
-
-    const NETWORK: NetworkId = NetworkId([1; 16]);
-
-    fn wanted(macs: &[u8]) -> Desired {
-        let kind =
-            Kind::Vxlan { vni: 7, port: 4789, local: [192, 0, 2, 1].into(), low_ports: false };
-        let mut link = Link::new(Mark::network(NETWORK), kind, 1450);
-        for last in macs {
-            link.fdb_remote.insert(Mac([2, 0, 0, 0, 0, *last]), [192, 0, 2, 2].into());
-        }
-        let links = Links::from([(LinkName::new("vxlan0").unwrap(), link)]);
-        Wanted::from([(Netns::Network(NETWORK), links)]).into()
-    }
-
-    #[test]
-    fn fdb_changes_are_applied_without_rereading_the_kernel() {
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        assert!(comparer.compare(&mut kernel, &wanted(&[1]).into()).unwrap().steps > 1);
-        for (macs, steps) in [(&[1, 2, 3][..], 2), (&[3], 2), (&[3], 0)] {
-            let looks = kernel.looks;
-            let report = comparer.follow(&mut kernel, &wanted(macs).into()).unwrap();
-            assert_eq!((report.steps, report.is_settled()), (steps, true));
-            assert_eq!(kernel.looks, looks);
-            assert_eq!(reconcile(&mut kernel, &wanted(macs)).unwrap().steps, 0);
-        }
-    }
-
-    #[test]
-    fn encrypted_tunnel_is_not_created_if_its_firewall_rules_fail() {
-        let mut wanted = wanted(&[]);
-        wanted.add_host_firewall(firewall::HostFirewall {
-            sealed: [4789].into(),
-            ..firewall::HostFirewall::default()
-        });
-        let sealed = &wanted.firewalls[&Netns::Host];
-        let mut kernel = Fake::default();
-        kernel.firewall(&Netns::Host).unwrap();
-        let edits = firewall::edits(sealed, &firewall::SeenFirewall::default(), &BTreeMap::new());
-        let rules =
-            |generation| Action::Filter { at: Netns::Host, generation, edits: edits.clone() };
-        let link = wanted.links[&Netns::Network(NETWORK)].values().next().unwrap().clone();
-        let name = LinkName::new("vxlan0").unwrap();
-        let tunnel = Action::AddLink { at: Netns::Host, name, link: Box::new(link) };
-        // Another program has changed the ruleset since it was read.
-        let failures = act(&mut kernel, &[rules(7), tunnel.clone()], &wanted);
-        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (2, 0));
-        let failures = act(&mut kernel, &[rules(0), tunnel], &wanted);
-        assert_eq!((failures.len(), kernel.model.seen[&Netns::Host].len()), (0, 1));
-    }
-
-    #[test]
-    fn policy_routing_rules_are_installed_and_leftovers_are_removed_after_a_restart() {
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        let name = LinkName::new("mesh0").unwrap();
-        let link = Link::new(Mark::network(NETWORK), Kind::Bridge, 1450);
-        let links = Links::from([(name.clone(), link)]);
-        let mut wanted: Desired = Wanted::from([(Netns::Host, links)]).into();
-        comparer.compare(&mut kernel, &wanted.clone().into()).unwrap();
-        wanted.policy =
-            Some(policy::Policy { link: name, families: [Family::V4].into(), nodes: [].into() });
-        let report = comparer.follow(&mut kernel, &wanted.clone().into()).unwrap();
-        assert_eq!((report.steps, report.is_settled()), (4, true));
-        assert_eq!(kernel.model.policy.rules.len(), 3);
-        // A new process removes the stale rules of its predecessor.
-        let mut restarted = Comparer::default();
-        wanted.policy = None;
-        assert_eq!(restarted.compare(&mut kernel, &wanted.clone().into()).unwrap().steps, 4);
-        assert_eq!(kernel.model.policy, policy::Seen::default());
-    }
-
-    /// The desired state of the network, plus a veth pair to a sandbox.
-    fn with_sandbox(macs: &[u8], path: &str) -> Desired {
-        let mut more = wanted(macs);
-        let (at, name) = (Netns::Sandbox(path.into()), LinkName::new("eth0").unwrap());
-        let kind = Kind::Veth { peer_at: at.clone(), peer: name.clone() };
-        let port = Link::new(Mark::network(NETWORK), kind, 1450);
-        more.add_link(Netns::Network(NETWORK), LinkName::new("p1").unwrap(), port);
-        let end = Link::new(Mark::network(NETWORK), Kind::VethEnd, 1450);
-        more.add_link(at, name, end);
-        more
-    }
-
-    #[test]
-    fn sandbox_change_is_applied_without_a_full_scan() {
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
-        let looks = kernel.looks;
-        let more = with_sandbox(&[1], "/run/1");
-        // A missing sandbox is reported every time.
-        for _ in 0..2 {
-            let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
-            assert_eq!(report.obstacles, [Obstacle::SandboxGone("/run/1".into())]);
-        }
-        // The runtime may restore or replace the sandbox without a notification.
-        for _ in 0..2 {
-            let lo = LinkName::new("lo").unwrap();
-            kernel
-                .model
-                .seen
-                .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
-            let report = comparer.follow(&mut kernel, &more.clone().into()).unwrap();
-            assert!(report.steps > 0 && report.is_settled() && report.obstacles.is_empty());
-            assert_eq!(kernel.looks, looks);
-            assert_eq!(reconcile(&mut kernel, &more).unwrap().steps, 0);
-            kernel.looks = looks;
-            comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
-        }
-        assert_eq!(kernel.looks, looks);
-    }
-
-    #[test]
-    fn periodic_scan_checks_sandboxes_in_rotating_batches() {
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        let path = |n| format!("/run/{n:03}");
-        let mut all = wanted(&[]);
-        for n in 0..2 * SANDBOXES_PER_SCAN + 3 {
-            let lo = [(LinkName::new("lo").unwrap(), SeenLink::default())].into();
-            kernel.model.seen.insert(Netns::Sandbox(path(n)), lo);
-            let more = with_sandbox(&[], &path(n)).links;
-            all.links.insert_all(&more.filtered(|at, _| matches!(at, Netns::Sandbox(_))));
-            let end = LinkName::new(&format!("p{n}")).unwrap();
-            let (at, peer) = (Netns::Sandbox(path(n)), LinkName::new("eth0").unwrap());
-            let port = Link::new(Mark::network(NETWORK), Kind::Veth { peer_at: at, peer }, 1450);
-            all.links.get_mut(&Netns::Network(NETWORK)).unwrap().insert(end, port);
-        }
-        let all = Arc::new(all);
-        assert!(comparer.compare(&mut kernel, &all).unwrap().is_settled());
-        assert_eq!(Comparer::turns(&all), 3);
-        for broken in [0, SANDBOXES_PER_SCAN, 2 * SANDBOXES_PER_SCAN + 2, 1] {
-            let link = LinkName::new("eth0").unwrap();
-            let there = Netns::Sandbox(path(broken));
-            kernel.model.seen.get_mut(&there).unwrap().get_mut(&link).unwrap().mtu = 9;
-            let steps = (0..3).map(|_| comparer.patrol(&mut kernel, &all).unwrap().steps);
-            assert_eq!(steps.sum::<usize>(), 1, "{broken}");
-            assert_eq!(reconcile(&mut kernel, &all).unwrap().steps, 0);
-        }
-    }
-
-    #[test]
-    fn replacing_a_vlan_link_makes_the_reconciler_reread_all_kernel_state() {
-        let vlan = |id| {
-            let kind = Kind::Vlan { parent: LinkName::new("eth0").unwrap(), id };
-            let links =
-                [(LinkName::new("v").unwrap(), Link::new(Mark::network(NETWORK), kind, 1500))];
-            Desired::from(Wanted::from([(Netns::Host, links.into())]))
-        };
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        comparer.follow(&mut kernel, &vlan(41).into()).unwrap();
-        let looks = kernel.looks;
-        comparer.follow(&mut kernel, &vlan(42).into()).unwrap();
-        assert!(kernel.looks > looks);
-    }
-
-    #[test]
-    fn a_failed_kernel_change_makes_the_reconciler_reread_all_kernel_state() {
-        let (mut kernel, mut comparer) = (Fake::default(), Comparer::default());
-        comparer.follow(&mut kernel, &wanted(&[1]).into()).unwrap();
-        let looks = kernel.looks;
-        // Another program has taken the link's name, so creating the link fails.
-        let name = LinkName::new("p1").unwrap();
-        let links = kernel.model.seen.get_mut(&Netns::Network(NETWORK)).unwrap();
-        links.insert(name, SeenLink::default());
-        let lo = LinkName::new("lo").unwrap();
-        kernel
-            .model
-            .seen
-            .insert(Netns::Sandbox("/run/1".into()), [(lo, SeenLink::default())].into());
-        let report = comparer.follow(&mut kernel, &with_sandbox(&[1], "/run/1").into()).unwrap();
-        assert!(matches!(&report.obstacles[..], [Obstacle::Foreign { .. }]), "{report:?}");
-        assert!(kernel.looks > looks);
-    }
 }

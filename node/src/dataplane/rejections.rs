@@ -182,7 +182,7 @@ pub(crate) fn rejected_in(failure: &Failure) -> Option<&Netns> {
 }
 
 /// Whether a transaction failed because the ruleset changed after netnode had read it.
-fn is_race(error: &io::Error) -> bool {
+pub(super) fn is_race(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::ERESTART as i32)
 }
 

@@ -3,12 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use netnode_kernel::{Kernel, KernelError};
+use netnode_kernel::{Failure, Kernel, KernelError};
 use netnode_plan::host::{
     desired::Desired,
     links::{Kind, Netns, Seen, Wanted},
     reconcile::{Action, Model, Obstacle, Part, Plan, plan},
 };
+
+use super::rejections::is_race;
+
+/// If more changes of links fail at once, the cache is read anew.
+const MAX_LOCAL_FAILURES: usize = 64;
 
 /// A cache of the kernel's network namespaces and their links.
 #[derive(Debug, Default)]
@@ -97,16 +102,56 @@ impl KernelView {
         Ok(true)
     }
 
-    /// Updates the cache with actions that have succeeded, if the last read covered only some sandboxes. Returns false
-    /// if the caller must read all kernel state again: either an action's effect can't be predicted, or the last read
-    /// was a full scan.
-    pub(super) fn record_if_partial(&mut self, steps: &[Action], wanted: &Desired) -> bool {
-        self.last_read.is_some() && self.record(steps, wanted)
+    /// Whether the last read covered all sandboxes.
+    pub(super) fn is_full_scan(&self) -> bool {
+        self.last_read.is_none()
+    }
+
+    /// Updates the cache after `steps` were attempted. Returns false if the caller must read all kernel state again,
+    /// because an effect can't be predicted.
+    ///
+    /// Failures are normal while a runtime starts and stops containers, because it moves links and edits rules too. They
+    /// must therefore not cost a read of every sandbox.
+    ///
+    /// # Errors
+    /// The kernel can't be read.
+    pub(super) fn record_attempt(
+        &mut self,
+        kernel: &mut impl Kernel,
+        (steps, failures): (&[Action], &[Failure]),
+        wanted: &Desired,
+    ) -> Result<bool, KernelError> {
+        self.last_read.get_or_insert_default();
+        let failed: Vec<_> =
+            failures.iter().map(|it| &it.action).filter(|it| changes_links(it)).collect();
+        if failed.len() > MAX_LOCAL_FAILURES
+            || !self.record(steps.iter().filter(|it| !failed.contains(it)), wanted)
+        {
+            return Ok(false);
+        }
+        // Apart from a race for the ruleset, a failure may mean that a cached link or sandbox is gone.
+        if !failures.iter().all(|it| is_race(&it.error)) {
+            let mut affected = self.last_read.take().unwrap_or_default();
+            let edited = failures.iter().filter_map(|it| match &it.action {
+                Action::Filter { at, .. } | Action::EndFlows { at, .. } => at.sandbox_path(),
+                _ => None,
+            });
+            affected
+                .extend(steps.iter().filter_map(Action::sandbox).chain(edited).map(str::to_owned));
+            affected.retain(|path| wanted.links.contains_key(&Netns::Sandbox(path.clone())));
+            self.read_partial(kernel, affected)?;
+            self.changed_links = None;
+        }
+        Ok(true)
     }
 
     /// Records successful actions in the cache. Returns false if an effect is unpredictable.
-    pub(super) fn record(&mut self, steps: &[Action], wanted: &Desired) -> bool {
-        steps.iter().all(|step| self.can_predict(step, wanted) && self.apply(step))
+    pub(super) fn record<'a>(
+        &mut self,
+        steps: impl IntoIterator<Item = &'a Action>,
+        wanted: &Desired,
+    ) -> bool {
+        steps.into_iter().all(|step| self.can_predict(step, wanted) && self.apply(step))
     }
 
     fn can_predict(&self, step: &Action, wanted: &Desired) -> bool {
@@ -129,26 +174,14 @@ impl KernelView {
     }
 
     fn apply(&mut self, step: &Action) -> bool {
-        match step {
-            Action::AddNamespace(_)
-            | Action::RemoveNamespace(_)
-            | Action::AddLink { .. }
-            | Action::RemoveLink { .. }
-            | Action::Change { .. } => self.model.apply(step).is_ok(),
-            // Add the sandbox to `last_read`, so that its ruleset's generation is checked again. Another program may
-            // have changed the ruleset in the meantime.
-            Action::Filter { at: Netns::Sandbox(path), .. } => {
-                if let Some(last_read) = &mut self.last_read {
-                    last_read.insert(path.clone());
-                }
-                true
-            }
-            // These actions change only kernel state that this cache doesn't hold, so the cache stays valid.
-            Action::Filter { .. }
-            | Action::Policy(_)
-            | Action::EndFlows { .. }
-            | Action::FlushConntrack { .. } => true,
+        // Add the sandbox to `last_read`, so that its ruleset's generation is checked again. Another program may have
+        // changed the ruleset in the meantime.
+        if let (Action::Filter { at: Netns::Sandbox(path), .. }, Some(last_read)) =
+            (step, &mut self.last_read)
+        {
+            last_read.insert(path.clone());
         }
+        !changes_links(step) || self.model.apply(step).is_ok()
     }
 
     /// Switches to a new desired state, and drops the sandboxes that it doesn't contain. If the kernel is
@@ -158,8 +191,8 @@ impl KernelView {
         let stays = |at: &Netns| !matches!(at, Netns::Sandbox(_)) || wanted.links.contains_key(at);
         self.changed_links = before.map(|before| Part::new(&before.links, &wanted.links));
         let Some(before) = before else { return self.model.seen.retain(|at, _| stays(at)) };
-        let links = wanted.links.changes_since(&before.links).into_iter().map(|(at, ..)| at);
-        let filters = wanted.firewalls.changes_since(&before.firewalls);
+        let links = wanted.links.differences(&before.links).into_iter().map(|(at, ..)| at);
+        let filters = wanted.firewalls.differences(&before.firewalls);
         self.changed = links.chain(filters.into_iter().map(|(at, ..)| at)).cloned().collect();
         for at in self.changed.iter().filter(|at| !stays(at)) {
             self.model.seen.remove(at);
@@ -179,6 +212,11 @@ impl KernelView {
         }
     }
 
+    /// Whether the kernel matched the previous desired state, and nothing suggests that another program has changed it.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.changed_links.is_some()
+    }
+
     /// The namespaces whose rulesets may be out of date, or `None` if all must be checked.
     pub(super) fn possibly_stale(&self) -> Option<BTreeSet<Netns>> {
         self.changed_links.as_ref()?;
@@ -192,6 +230,21 @@ impl KernelView {
             Some(changed_links) => changed_links.plan(&self.model.seen),
             None => plan(wanted, &self.model.seen),
         }
+    }
+}
+
+/// Whether an action changes the state that a [`KernelView`] holds.
+fn changes_links(action: &Action) -> bool {
+    match action {
+        Action::AddNamespace(_)
+        | Action::RemoveNamespace(_)
+        | Action::AddLink { .. }
+        | Action::RemoveLink { .. }
+        | Action::Change { .. } => true,
+        Action::Filter { .. }
+        | Action::Policy(_)
+        | Action::EndFlows { .. }
+        | Action::FlushConntrack { .. } => false,
     }
 }
 

@@ -219,6 +219,10 @@ impl Recorder {
         let networks = snapshot.mtus.keys().map(|id| Netns::Network(*id));
         let is_restricted = |at: &Netns| matches!(firewalls.get(at), Some(Firewall::Overlay(Some(it))) if it.tracking.is_some());
         let wanted: BTreeSet<_> = networks.filter(is_restricted).chain([Netns::Host]).collect();
+        // Only the reconciler replaces a namespace, so look for that when it has finished.
+        if !snapshot.settled && before.keys().eq(&wanted) {
+            return before;
+        }
         let (folder, sandboxes) = (self.namespaces.clone(), self.members.endpoints.sandboxes());
         let kernel = Arc::clone(&self.kernel);
         let (logs, error) = tasks::blocking(move || {

@@ -39,6 +39,8 @@ const UPDATE_PEERS: Fallback = Fallback::retried(Cause::WireGuard, "update the W
 /// The interval for rechecking the interface and uplink without a kernel notification, and the retry delay
 /// after a failure.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum interval between setups for changes of links and addresses, which every container's start also causes.
+const MIN_SETUP_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The status of this host's WireGuard interface and paths.
@@ -90,6 +92,7 @@ struct PathTask {
     /// Whether the spare (fallback) UDP port was in use, in which case it is not tried again.
     spare_port_in_use: bool,
     started_at: Instant,
+    last_setup: Instant,
     /// The deadlines for the next interface setup and the next read of the packet counters.
     next_setup: Instant,
     next_counter_read: Instant,
@@ -119,6 +122,7 @@ pub(super) async fn start(
         has_spare_port: stored.has_spare_port,
         spare_port_in_use: false,
         started_at: now,
+        last_setup: now,
         next_setup: now,
         next_counter_read: now,
     };
@@ -173,7 +177,9 @@ impl PathTask {
                 Ok(()) = self.inputs.named.changed() => self.update_members(),
                 Ok(()) = self.inputs.outside.changed() => self.next_setup = Instant::now(),
                 Ok(()) = self.inputs.preference.changed() => self.update_preference(),
-                () = HostChanges::next_if_available(notices.as_ref()) => self.next_setup = Instant::now(),
+                () = HostChanges::next_if_available(notices.as_ref()) => {
+                    self.next_setup = self.next_setup.min(self.last_setup + MIN_SETUP_INTERVAL);
+                }
                 (from, message) = self.link.receive() => {
                     self.peers.handle_message(self.now(), from, &message);
                     // Unless this host's announcement has changed, postpone the status update to the next tick, because
@@ -230,8 +236,9 @@ impl PathTask {
             tracing::error!("the WireGuard interface is unavailable on this host: {obstacle}");
         }
         self.obstacle = obstacle;
+        self.last_setup = Instant::now();
         self.next_setup =
-            Instant::now() + if obstacle.is_some() { RETRY_DELAY } else { RECHECK_INTERVAL };
+            self.last_setup + if obstacle.is_some() { RETRY_DELAY } else { RECHECK_INTERVAL };
         let wanted = *self.inputs.wanted.borrow();
         let (now, port) = (self.now(), self.link_config().port);
         self.peers.update_own(now, |own| {

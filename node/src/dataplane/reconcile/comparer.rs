@@ -6,10 +6,10 @@ use netnode_kernel::{Kernel, KernelError};
 use netnode_plan::host::{
     desired::Desired,
     links::Netns,
-    reconcile::{Action, Plan, plan_filters},
+    reconcile::{Action, Plan},
 };
 
-use super::{Report, compare, order_actions, read_host_firewall};
+use super::{Report, compare, order_actions};
 use crate::dataplane::{
     filters::{FilterCache, FilterUpdate},
     view::KernelView,
@@ -61,18 +61,16 @@ impl Comparer {
     pub(crate) fn restore_policies(&mut self, kernel: &mut impl Kernel) {
         let Some(ConvergedState { view, wanted, .. }) = &self.settled else { return };
         if wanted.firewalls.host().is_some_and(|it| it.host_access.is_some())
-            && let Ok(filters) = read_host_firewall(kernel, &wanted.firewalls, view.seen())
+            && let Ok(actions) =
+                self.filter_cache.host.plan(kernel, &wanted.firewalls, view.seen(), false)
         {
-            self.filter_cache.observe_host(&filters, &wanted.firewalls);
-            let actions = plan_filters(&wanted.firewalls, &filters, view.seen());
-            self.filter_cache.rules_were_missing |= !actions.is_empty();
             kernel.act(&actions);
         }
     }
 
     /// The number of times that another program has removed the host's rules.
     pub(crate) fn flushes(&self) -> u32 {
-        self.filter_cache.removals
+        self.filter_cache.host.removals
     }
 
     /// Reconciles after reading the shared namespaces and the next batch of sandboxes. Reads everything if
@@ -121,14 +119,21 @@ impl Comparer {
         let before = settled.complete.then_some(&*settled.wanted);
         settled.view.set_desired(wanted, before);
         let plan = settled.view.plan(&wanted.links);
-        if let Some(steps) = self.plan_entries_only(&settled, wanted, &plan) {
-            return match self.apply_entries(kernel, wanted, settled, plan.actions, steps) {
-                Some(report) => Ok(report),
-                None => self.compare(kernel, wanted),
-            };
-        }
+        let is_current = if let Some(mut steps) = self.plan_entries_only(&settled, wanted, &plan) {
+            let actions = order_actions(plan.actions, &mut steps);
+            let failures = kernel.act(&actions);
+            self.filter_cache.record_applied(steps, &failures);
+            let recorded = settled.view.record_attempt(kernel, (&actions, &failures), wanted);
+            if failures.is_empty() && matches!(recorded, Ok(true)) {
+                self.settled = Some(ConvergedState { wanted: Arc::clone(wanted), ..settled });
+                return Ok(Report { steps: actions.len(), ..Report::default() });
+            }
+            recorded
+        } else {
+            settled.view.refresh(kernel, &plan)
+        };
         // Cached objects may have disappeared without a notification. On failure, fall back to a full scan.
-        if let Ok(true) = settled.view.refresh(kernel, &plan)
+        if let Ok(true) = is_current
             && let Ok(report) = self.compare_with(kernel, wanted, settled.view)
         {
             return Ok(report);
@@ -168,25 +173,6 @@ impl Comparer {
                 self.filter_cache.plan_from_cache(&wanted.firewalls, &settled.wanted.firewalls)
             })
             .flatten()
-    }
-
-    fn apply_entries(
-        &mut self,
-        kernel: &mut impl Kernel,
-        wanted: &Arc<Desired>,
-        mut settled: ConvergedState,
-        entries: Vec<Action>,
-        mut steps: Vec<FilterUpdate>,
-    ) -> Option<Report> {
-        let actions = order_actions(entries, &mut steps);
-        let failures = kernel.act(&actions);
-        self.filter_cache.record_applied(steps, &failures);
-        if !failures.is_empty() || !settled.view.record(&actions, wanted) {
-            return None;
-        }
-        settled.wanted = Arc::clone(wanted);
-        self.settled = Some(settled);
-        Some(Report { steps: actions.len(), ..Report::default() })
     }
 }
 

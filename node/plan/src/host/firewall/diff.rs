@@ -74,6 +74,11 @@ impl Edit {
         )
     }
 
+    /// Whether the edit only changes the lists of VNIs and of their hosts.
+    pub fn lists_tunnels(&self) -> bool {
+        matches!(self, Self::AddElements(set, _) | Self::RemoveElements(set, _) if frames::has_set(set))
+    }
+
     /// The number of set elements that this edit adds or removes.
     pub fn elements(&self) -> usize {
         match self {

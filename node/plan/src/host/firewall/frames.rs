@@ -135,6 +135,12 @@ impl Firewall {
     }
 }
 
+/// Whether this is the name of one of this module's sets.
+pub(super) fn has_set(name: &str) -> bool {
+    [LOCAL_VNIS_SET, CLUSTER_VNIS_SET].contains(&name)
+        || Family::BOTH.into_iter().any(|family| hosts_set_name(family) == name)
+}
+
 fn hosts_set_name(family: Family) -> String {
     set_name("vni-hosts", family)
 }

@@ -101,6 +101,11 @@ impl SandboxFirewall {
 }
 
 impl HostFirewall {
+    /// Whether the rules that this firewall needs can change with the links that exist.
+    pub fn depends_on_links(&self) -> bool {
+        self.lacks_hosts || !self.sandbox.limits.is_empty()
+    }
+
     fn tables(&self, links: &BTreeMap<LinkName, SeenLink>) -> Tables {
         let mut tables = self.sandbox.tables(Some(self), links);
         tables.extend(isolation::table(&self.isolated_ports).map(|table| (Layer::Bridges, table)));
