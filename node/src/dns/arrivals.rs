@@ -54,9 +54,16 @@ pub(super) struct Arrivals {
 
 #[derive(Debug)]
 struct Arrival {
-    /// The awaited endpoints, each with the time at which queries stop waiting for it.
-    endpoints: BTreeMap<EndpointId, Instant>,
+    endpoints: BTreeMap<EndpointId, Awaited>,
     sockets: Arc<EarlySockets>,
+}
+
+#[derive(Debug)]
+struct Awaited {
+    /// The time at which queries stop waiting for the endpoint.
+    until: Instant,
+    /// The snapshot's `settlements` when the endpoint was first seen in its sandbox.
+    arrived: Option<u64>,
 }
 
 /// The sockets of a server that has yet to start. All methods block.
@@ -116,10 +123,11 @@ impl Arrivals {
         let mut all = lock(&self.by_path);
         // Read the snapshot under the lock, so that it contains every endpoint that has been added.
         let (state, now) = (state.borrow().clone(), Instant::now());
-        let is_awaited = |id: &EndpointId, until: &mut Instant| {
+        let is_awaited = |id: &EndpointId, Awaited { until, arrived }: &mut Awaited| {
             if let Some(local) = served.get(id).filter(|it| !it.is_waiting()) {
                 // A virtual IP is unreachable until the kernel has its rules.
-                let is_ready = state.settled && synced.contains(&local.network);
+                let has_rules = state.has_settled_since(*arrived.get_or_insert(state.settlements));
+                let is_ready = has_rules && synced.contains(&local.network);
                 *until = if is_ready { now } else { (*until).min(now + SYNC_TIMEOUT) };
             }
             now < *until && state.locals.contains_key(id)
@@ -137,7 +145,9 @@ impl Arrivals {
         let mut all = lock(&self.by_path);
         let new = || Arrival { endpoints: BTreeMap::new(), sockets: Arc::default() };
         let arrival = all.entry(path.to_owned()).or_insert_with(new);
-        arrival.endpoints.insert(id, Instant::now() + ARRIVAL_TIMEOUT);
+        arrival
+            .endpoints
+            .insert(id, Awaited { until: Instant::now() + ARRIVAL_TIMEOUT, arrived: None });
         Arc::clone(&arrival.sockets)
     }
 }

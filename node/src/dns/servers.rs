@@ -379,7 +379,9 @@ impl Servers {
             if is_docker {
                 // Also wait until the container's load balancing rules are installed. Docker starts the container
                 // without waiting for them, and a virtual IP in a DNS answer would be unreachable until then.
-                let _ = timeout_at(deadline, local_state.wait_for(|state| state.settled)).await;
+                let before = local_state.borrow().settlements;
+                let applied = local_state.wait_for(|state| state.has_settled_since(before));
+                let _ = timeout_at(deadline, applied).await;
             }
             SERVE.check_for(&sandbox, client.serve(udp, tcp).await);
         });

@@ -400,7 +400,7 @@ impl Endpoints {
         local: &Local,
         allocated: &mut Vec<(NetworkId, IpNet)>,
     ) -> Result<(), AttachError> {
-        let changing = self.gate.shared().await;
+        let changing = self.gate.endpoint(id).await;
         self.addresses.store_endpoint(id, local).await?;
         allocated.clear();
         self.planning.send(Command::StartReconciling).await?;
@@ -423,11 +423,9 @@ impl Endpoints {
             // ready first.
             self.planning.wait_endpoint(id).await;
         }
-        let _changing = self.gate.exclusive().await;
-        if self.get(id).is_none() {
-            // The endpoint was detached in the meantime.
-            return Ok(());
-        }
+        let _changing = self.gate.endpoint(id).await;
+        // The endpoint may have been changed or detached in the meantime.
+        let Some(local) = &self.planning.local(id) else { return Ok(()) };
         if !self.networks.is_host_local(local.network)
             && let Err(error) = self.rows.publish(id, local).await
         {

@@ -96,7 +96,7 @@ impl Endpoints {
             None => None,
         };
         let _arrival = moved.as_ref().map(|it| self.redirector.announce(id, &it.netns));
-        let changing = self.gate.exclusive().await;
+        let changing = self.gate.endpoint(id).await;
         let before = self.get(id).ok_or_else(unknown)?.local;
         let mut local = before.clone();
         if let Some(moved) = &moved {
@@ -105,7 +105,7 @@ impl Endpoints {
             local.interface.clone_from(&moved.interface);
         }
         apply(&mut local, wanted)?;
-        self.addresses.store_endpoint(id, &local).await?;
+        self.addresses.update_endpoint(id, &local).await?;
         if local.policy != before.policy {
             // Start reconciling even if startup is still waiting for the rows of hosts that are off, so that stricter
             // rules apply at once.
@@ -147,8 +147,8 @@ impl Endpoints {
         wanted: BackendUpdate,
     ) -> Result<Endpoint, UpdateError> {
         self.gate.wait_open().await.map_err(AttachError::from)?;
-        let _changing = self.gate.exclusive().await;
         let id = self.resolve(text)?;
+        let _changing = self.gate.endpoint(id).await;
         let unknown = || FindError::Unknown { kind: "endpoint", text: text.to_owned() };
         let mut local = self.get(id).ok_or_else(unknown)?.local;
         let backend = local.backend.as_mut();
@@ -162,7 +162,7 @@ impl Endpoints {
         backend.state = state.unwrap_or(backend.state);
         let until = drain_deadline(Some(&*backend), grace_s);
         local.drained_s = if state.is_some() { until } else { local.drained_s };
-        self.addresses.store_endpoint(id, &local).await?;
+        self.addresses.update_endpoint(id, &local).await?;
         if !self.networks.is_host_local(local.network) {
             self.rows.publish(id, &local).await.map_err(AttachError::from)?;
         }

@@ -5,11 +5,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use netdb::{Lifetime, Name, NameError, RowError, Stopped};
+use netdb::{Name, NameError, RowError, Stopped};
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::planner::{EgressLink, Local},
-    records::{EndpointId, NetworkId, PEER_KEY, PEERS},
+    records::{EndpointId, NetworkId},
     tables::catalog::FindError,
 };
 use tokio::time::timeout;
@@ -132,7 +132,7 @@ impl Endpoints {
         let _changing = if has_file {
             (None, Some(self.gate.exclusive().await))
         } else {
-            (Some(self.gate.shared().await), None)
+            (Some(self.gate.endpoint(id).await), None)
         };
         // Restore the file while its original text is still stored, so that this step can be repeated after a
         // crash.
@@ -150,8 +150,8 @@ impl Endpoints {
             let _ = self.rows.unpublish(scope, id).await;
         }
         self.planning.replan().await?;
-        if let Some(scope) = scope.filter(|_| !self.planning.is_used(network)) {
-            let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;
+        if let Some(scope) = &scope {
+            self.rows.unpublish_host_if_unused(scope, network).await;
         }
         Ok(removed)
     }

@@ -6,7 +6,6 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use ipnet::IpNet;
-use netdb::Lifetime;
 use netnode_api::doctor::Cause;
 use netnode_kernel::{Ends, Hold};
 use netnode_plan::{
@@ -14,7 +13,7 @@ use netnode_plan::{
         links::HOST,
         planner::{Local, Locals},
     },
-    records::{NetworkId, PEER_KEY, PEERS},
+    records::NetworkId,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -179,9 +178,9 @@ impl Endpoints {
             self.sandboxes.record_ended(local.network, name).await;
         }
         let networks: BTreeSet<NetworkId> = ended.values().map(|local| local.network).collect();
-        for network in networks.into_iter().filter(|network| !self.planning.is_used(*network)) {
+        for network in networks {
             if let Some(scope) = self.rows.scope(network).await? {
-                let _ = scope.table(PEERS, Lifetime::Owner)?.delete(PEER_KEY).await;
+                self.rows.unpublish_host_if_unused(&scope, network).await;
             }
         }
         Ok(())

@@ -26,7 +26,10 @@ use netnode_plan::{
     },
     tables::{Rows, catalog::Scope},
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::{RwLock, watch},
+    time::sleep,
+};
 
 use super::{OwnRowsError, env::Env, gate::ChangeGate, sandboxes::SandboxHandles};
 use crate::{
@@ -44,6 +47,8 @@ pub(crate) struct RowPublisher {
     env: Env,
     scopes: Scopes,
     gate: ChangeGate,
+    /// Keeps a network's last detach from deleting this host's row after the next attach has written it.
+    host_rows: RwLock<()>,
     policy: watch::Receiver<TunnelPolicy>,
     /// The error for each endpoint whose outdated row could not be rewritten.
     unpublished: watch::Sender<BTreeMap<EndpointId, String>>,
@@ -60,6 +65,7 @@ impl RowPublisher {
             env: env.clone(),
             scopes: scopes.clone(),
             gate: gate.clone(),
+            host_rows: RwLock::default(),
             policy,
             unpublished: watch::Sender::default(),
         })
@@ -151,7 +157,9 @@ impl RowPublisher {
         let peer = PeerRecord { tunnels, mtu: snapshot.tunnel_mtu };
         Record::check(&record).map_err(RecordError::from)?;
         let peers = scope.table(PEERS, Lifetime::Owner)?;
+        let writing = self.host_rows.read().await;
         peers.upsert(PEER_KEY, records::encode(&peer)).await?;
+        drop(writing);
         publish_labels(&scope, id, &local.policy).await?;
         self.publish_aliases(&scope, id, &local.aliases).await?;
         let endpoints = scope.table(ENDPOINTS, Lifetime::Owner)?;
@@ -168,6 +176,16 @@ impl RowPublisher {
         delete_if_present(&scope.table(ENDPOINTS, Lifetime::Owner)?, &id.0).await?;
         publish_labels(scope, id, &PolicyLabels::default()).await?;
         self.publish_aliases(scope, id, &Aliases::default()).await
+    }
+
+    /// Deletes this host's row on a network where it has no endpoints. The periodic check repairs a failure.
+    pub(super) async fn unpublish_host_if_unused(&self, scope: &Network, network: NetworkId) {
+        let _deleting = self.host_rows.write().await;
+        if !self.env.planning.is_used(network)
+            && let Ok(peers) = scope.table(PEERS, Lifetime::Owner)
+        {
+            let _ = peers.delete(PEER_KEY).await;
+        }
     }
 
     /// Updates the rows for aliases that do not fit into the endpoint's row. They may be large, so unchanged

@@ -77,6 +77,33 @@ fn nft(daemon: &Daemon, command: &str) -> String {
 }
 
 #[test]
+fn rules_are_confirmed_while_other_endpoints_keep_changing() {
+    let Some(lab) = Lab::new("rules_are_confirmed_while_other_endpoints_keep_changing", 1) else {
+        return;
+    };
+    let daemon = &cluster(&lab, 1)[0];
+    let start = |n| Container::start(&lab, daemon, &format!("c{n}"), allowing("any:1"));
+    let all: Vec<_> = (0..7).map(start).collect();
+    let allow_ports = async |container: &Container, last_port: u16| {
+        for port in 2..=last_port {
+            let policy = Some(allowing(&format!("any:{port}")));
+            let change =
+                ChangeEndpoint { policy, require_enforcement: true, ..ChangeEndpoint::default() };
+            daemon.client.change_endpoint(&container.endpoint.id, &change).await?;
+        }
+        Ok(())
+    };
+    // The other endpoints are still changing when the first has finished.
+    let changes = all
+        .iter()
+        .enumerate()
+        .map(|(n, it)| Box::pin(allow_ports(it, if n == 0 { 20 } else { u16::MAX })));
+    daemon.ask(async { futures_util::future::select_all(changes).await.0 }).unwrap();
+    let shown = daemon.ask(daemon.client.endpoint(&all[0].endpoint.id)).unwrap();
+    assert_eq!(shown.policy.allow.as_deref(), Some("any:20"));
+}
+
+#[test]
 fn changing_a_clients_service_or_a_servers_policy_also_affects_established_flows() {
     let Some(lab) = Lab::new(
         "changing_a_clients_service_or_a_servers_policy_also_affects_established_flows",

@@ -105,7 +105,9 @@ impl PlanningClient {
     /// Waits until the kernel matches the current plan. After a timeout, reconciliation continues in the
     /// background.
     pub(crate) async fn wait_reconciled(&self) {
-        let _ = timeout(self.attach_timeout, self.watch().wait_for(|it| it.settled)).await;
+        let (mut snapshots, before) = (self.watch(), self.snapshot().settlements);
+        let applied = snapshots.wait_for(|it| it.has_settled_since(before));
+        let _ = timeout(self.attach_timeout, applied).await;
     }
 
     /// Waits until an endpoint is ready or has failed.

@@ -37,13 +37,22 @@ type RemoveReply = oneshot::Sender<Result<Option<Removed>, StateFileError>>;
 /// A change to the endpoints of this host.
 pub(crate) enum Edit {
     /// Adds or replaces an endpoint. The reply is sent after replanning.
-    Add { id: EndpointId, local: Box<Local>, reply: AddReply },
+    Add { id: EndpointId, local: Box<Local>, egress: Egress, reply: AddReply },
     /// Removes an endpoint from the state file, without changing the kernel yet. `link` is a new egress link (the
     /// interface for external traffic), if the container needs one after losing this endpoint.
     Remove { id: EndpointId, link: Option<Box<EgressLink>>, reply: RemoveReply },
     /// Removes an endpoint whose sandbox no longer exists, even if the disk can't be written. That is safe, because the
     /// next start would remove the endpoint again. `may_restart` is false if the sandbox ended before netnode started.
     RemoveEnded { id: EndpointId, may_restart: bool, reply: RemoveReply },
+}
+
+/// Which default route and egress link a replaced endpoint gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Egress {
+    /// Those in the edit.
+    Given,
+    /// Those that it has when the edit is applied. A concurrent edit of the same container may have moved them.
+    Current,
 }
 
 /// Why an endpoint was not added.
@@ -131,13 +140,15 @@ impl Planning {
         // Send errors are ignored, because the callers may have been cancelled.
         for edit in edits {
             match edit {
-                Edit::Add { id, local, reply } => match self.add(&locals, id, *local) {
-                    Ok((updated, freed)) => {
-                        locals = updated;
-                        added.push((reply, freed));
+                Edit::Add { id, local, egress, reply } => {
+                    match self.add(&locals, id, *local, egress) {
+                        Ok((updated, freed)) => {
+                            locals = updated;
+                            added.push((reply, freed));
+                        }
+                        Err(taken) => drop(reply.send(Err(taken.into()))),
                     }
-                    Err(taken) => drop(reply.send(Err(taken.into()))),
-                },
+                }
                 Edit::Remove { id, link, reply } => {
                     let entry = self.remove(&mut locals, id, link.map(|link| *link));
                     removed.push((reply, entry.inspect(|it| self.remember(&it.local, true))));
@@ -189,9 +200,13 @@ impl Planning {
         present: &Locals,
         id: EndpointId,
         mut local: Local,
+        egress: Egress,
     ) -> Result<(Locals, Freed), Taken> {
         let mut locals = present.clone();
         let before = locals.remove(&id).map(Arc::unwrap_or_clone);
+        if let Some(before) = before.as_ref().filter(|_| egress == Egress::Current) {
+            local.egress_link.clone_from(&before.egress_link);
+        }
         let (catalog, sandbox) = (Arc::clone(self.planner.catalog()), local.netns.clone());
         let mut spare = None;
         let mut freed = match before {

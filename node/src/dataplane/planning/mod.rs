@@ -55,7 +55,7 @@ use tokio::sync::{mpsc, watch};
 
 pub(crate) use client::{DriverRegistration, PlanningClient};
 pub(crate) use commands::{Command, Startup};
-pub(crate) use edits::{AddError, Edit, Removed, StoredEndpoints};
+pub(crate) use edits::{AddError, Edit, Egress, Removed, StoredEndpoints};
 use encryption::IpsecClient;
 use external_drivers::ExternalDrivers;
 use fault_log::LoggedFaults;

@@ -1,11 +1,14 @@
 //! Starts the reconciler once there is a plan, and holds the channels to it.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use netnode_api::doctor::Cause;
 use netnode_kernel::Linux;
-use netnode_plan::host::planner::Locals;
-use tokio::sync::mpsc;
+use netnode_plan::{
+    host::{desired::Desired, planner::Locals},
+    records::EndpointId,
+};
+use tokio::{sync::mpsc, time::Instant};
 
 use super::MAX_COMMANDS;
 use crate::{
@@ -23,6 +26,9 @@ const RESTORE_ENDPOINTS: Fallback = Fallback::note(
      Restart or attach the containers that `netdbctl ps` doesn't list; the host's own endpoints return automatically",
 );
 
+/// The longest time for which new inputs wait for the reconciler's report on the current plan.
+const MAX_HOLD: Duration = Duration::from_secs(2);
+
 /// The channels to and from the reconciler task.
 pub(super) struct Reconciler {
     /// The kernel handle, the report channel and the endpoints from the disk, held here until the reconciler is started.
@@ -34,6 +40,8 @@ pub(super) struct Reconciler {
     period: Duration,
     pub(super) desired: DesiredSender,
     pub(super) reports: mpsc::Receiver<Comparison>,
+    /// Until when new inputs wait, unless the report on the current plan arrives first.
+    hold: Option<Instant>,
     /// The most recent report.
     pub(super) last: Option<Comparison>,
 }
@@ -49,8 +57,28 @@ impl Reconciler {
             period,
             desired: DesiredSender::default(),
             reports,
+            hold: None,
             last: None,
         }
+    }
+
+    /// Passes a new plan to the reconciler, and holds new inputs back until it has reported on that plan. They are then
+    /// planned together. Without that, a steady stream of changes would outdate every report, and no caller would learn
+    /// that its change is in effect.
+    pub(super) fn send(&mut self, desired: Arc<Desired>) {
+        self.desired.send_replace(desired);
+        let is_running = self.unstarted.is_some() || self.desired.receiver_count() > 0;
+        self.hold = is_running.then(|| Instant::now() + MAX_HOLD);
+    }
+
+    pub(super) fn handle_report(&mut self, report: Comparison) {
+        self.hold.take_if(|_| Arc::ptr_eq(&report.wanted, &self.desired.borrow()));
+        self.last = Some(report);
+    }
+
+    /// The time until which new inputs must wait, if they must.
+    pub(super) fn holds_until(&self) -> Option<Instant> {
+        self.hold.filter(|until| *until > Instant::now())
     }
 
     /// Whether the reconciler may start, and waits only for a plan.
@@ -83,11 +111,43 @@ impl Reconciler {
 
 /// Reports the endpoints whose interfaces the first comparison has removed, because the state file doesn't list them.
 fn report_unknown_endpoints(first: &Report, stored: &Locals) {
-    let unknown = first.found_endpoints.iter().filter(|id| stored.get(*id).is_none()).count();
+    let unknown = count_unknown(&first.found_endpoints, stored);
     if unknown > 0 {
         RESTORE_ENDPOINTS.fail(format!(
             "{} lacks {unknown} of the endpoints that had an interface",
             StateEntry::Endpoints
         ));
+    }
+}
+
+/// A container's egress link keeps the ID of the endpoint for which it was created, even after that one is detached.
+fn count_unknown(found: &BTreeSet<EndpointId>, stored: &Locals) -> usize {
+    let links = stored.values().filter_map(|it| it.egress_link.as_ref()?.id);
+    found.difference(&stored.keys().copied().chain(links).collect()).count()
+}
+
+#[cfg(test)]
+mod tests {
+    use netdb::Name;
+    use netnode_plan::{
+        host::planner::{EgressLink, Local},
+        records::{LinkName, Mac, NetworkId},
+    };
+
+    use super::*;
+
+    #[test]
+    fn an_inherited_egress_link_is_not_a_lost_endpoint() {
+        let [kept, detached, lost] = [1, 2, 3].map(|it| EndpointId([it; 16]));
+        let (network, link, mac) =
+            (NetworkId([1; 16]), LinkName::new("eth0").unwrap(), Mac([2; 6]));
+        let egress = EgressLink::new(network, link.clone(), Vec::new(), mac);
+        let local = Local {
+            egress_link: Some(EgressLink { id: Some(detached), ..egress }),
+            ..Local::new(network, Name::new("web").unwrap(), "/run/1".into(), link, Vec::new(), mac)
+        };
+        let stored = [(kept, local)].into_iter().collect();
+        assert_eq!(count_unknown(&[kept, detached].into(), &stored), 0);
+        assert_eq!(count_unknown(&[kept, lost].into(), &stored), 1);
     }
 }

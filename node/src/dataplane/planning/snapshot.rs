@@ -37,6 +37,8 @@ pub(crate) struct EndpointsSnapshot {
     pub(crate) tunnel_mtu: u32,
     /// Whether the plan is fully applied, apart from actions that the kernel rejected.
     pub(crate) settled: bool,
+    /// How often `settled` has been set. The next plan can clear it before a watcher has seen it.
+    pub(crate) settlements: u64,
     /// The reason why the rules of the host or of an overlay could not be installed.
     pub(crate) filter_error: Option<String>,
     /// The features whose rules the kernel rejects.
@@ -89,6 +91,11 @@ impl EndpointsSnapshot {
         let links = self.desired.links.get(&Netns::Host).into_iter().flat_map(Links::values);
         let host = links.flat_map(|it| &it.addresses).chain(&self.setup.addresses);
         Zone::of(address, &host.copied().collect::<Vec<_>>(), &self.setup.lans)
+    }
+
+    /// Whether the plan of an earlier snapshot with this value of `settlements` has been applied, or a later plan.
+    pub(crate) fn has_settled_since(&self, settlements: u64) -> bool {
+        self.settled || self.settlements > settlements
     }
 
     /// The snapshot before the first plan.

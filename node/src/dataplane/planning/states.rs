@@ -121,6 +121,7 @@ impl Planning {
         self.update_snapshot(|snapshot| {
             snapshot.states = states;
             snapshot.settled = settled;
+            snapshot.settlements += u64::from(settled);
             snapshot.filter_error = filter_error;
             snapshot.rejected = rejected;
             snapshot.flushes = flushes;

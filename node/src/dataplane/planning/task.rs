@@ -5,7 +5,10 @@ use std::{mem, sync::Arc};
 use netdb::NetDb;
 use netnode_kernel::supports;
 use netnode_plan::host::{firewall::Capability, planner::Planner};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout_at,
+};
 
 use super::{
     Command, EndpointsSnapshot, ExternalDrivers, MAX_COMMANDS, StoredEndpoints,
@@ -17,6 +20,7 @@ use super::{
     reconciling::Reconciler,
 };
 use crate::{
+    dataplane::reconciler::Comparison,
     networks::tables::Tables,
     runtime::{timers::ticks, watchdog::Heartbeat},
 };
@@ -44,6 +48,13 @@ impl Planning {
         let mut commands = Vec::new();
         let mut port_retry = ticks(PORT_RETRY_INTERVAL);
         loop {
+            while let Some(until) = self.reconciler.holds_until() {
+                if let Ok(Some(report)) = timeout_at(until, self.reconciler.reports.recv()).await {
+                    self.handle_report(report);
+                } else {
+                    break;
+                }
+            }
             let waits_for_ports = self.waits_for_ports();
             let tables = &mut self.tables;
             tokio::select! {
@@ -62,11 +73,7 @@ impl Planning {
                 changed = tables.services.changed() => if changed.is_ok() { self.follow_tables() } else { return },
                 changed = tables.catalog.changed() => if changed.is_ok() { self.follow_tables() } else { return },
                 changed = tables.away.changed() => if changed.is_ok() { self.follow_tables() } else { return },
-                Some(report) = self.reconciler.reports.recv() => {
-                    self.reconciler.last = Some(report);
-                    self.publish_ingress_ports();
-                    self.publish_states();
-                }
+                Some(report) = self.reconciler.reports.recv() => self.handle_report(report),
                 Ok(()) = self.ipsec.progress.changed() => self.publish_states(),
                 Ok(()) = self.ports.rules.changed() => self.follow_tables(),
                 Ok(()) = self.drivers.changed() => self.publish_states(),
@@ -84,6 +91,12 @@ impl Planning {
                 return;
             }
         }
+    }
+
+    fn handle_report(&mut self, report: Comparison) {
+        self.reconciler.handle_report(report);
+        self.publish_ingress_ports();
+        self.publish_states();
     }
 
     fn follow_path_faults(&mut self) {
@@ -132,7 +145,7 @@ impl Planning {
         let before = Arc::clone(&self.reconciler.desired.borrow());
         let is_new = before != plan.desired;
         if self.reconciler.is_enabled && is_new {
-            self.reconciler.desired.send_replace(Arc::clone(&plan.desired));
+            self.reconciler.send(Arc::clone(&plan.desired));
         }
         self.hold_ports(is_new);
         self.reconciler.start_if_ready();
@@ -158,6 +171,7 @@ impl Planning {
             withheld_ports: self.ports.host_processes.withheld().cloned().collect(),
             mesh: plan.mesh.clone(),
             settled: before.settled && !is_new,
+            settlements: before.settlements,
             paths: self.paths.summary(&self.planner),
             desired: Arc::clone(&plan.desired),
             states: Arc::clone(&before.states),

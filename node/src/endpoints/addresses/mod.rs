@@ -37,7 +37,7 @@ use pins::Pins;
 use super::{AddressError, AttachError, AttachRequest, env::Env};
 use crate::{
     cluster::{clock::local_time_s, members},
-    dataplane::planning::{Command, Edit, history::History, store::QuarantinedAddress},
+    dataplane::planning::{Command, Edit, Egress, history::History, store::QuarantinedAddress},
     ipam::AllocateError,
     networks::SpaceName,
     runtime::tasks,
@@ -257,13 +257,27 @@ impl Addresses {
         id: EndpointId,
         local: &Local,
     ) -> Result<(), AttachError> {
+        self.store(id, local, Egress::Given).await
+    }
+
+    /// Like [`Self::store_endpoint`], but keeps the endpoint's current default route and egress link.
+    pub(super) async fn update_endpoint(
+        self: &Arc<Self>,
+        id: EndpointId,
+        local: &Local,
+    ) -> Result<(), AttachError> {
+        self.store(id, local, Egress::Current).await
+    }
+
+    async fn store(
+        self: &Arc<Self>,
+        id: EndpointId,
+        local: &Local,
+        egress: Egress,
+    ) -> Result<(), AttachError> {
         let local = Box::new(local.clone());
-        let freed = self
-            .env
-            .planning
-            .request(|reply| Command::Edit(Edit::Add { id, local, reply }))
-            .await??;
-        self.release_later(freed);
+        let edit = |reply| Command::Edit(Edit::Add { id, local, egress, reply });
+        self.release_later(self.env.planning.request(edit).await??);
         Ok(())
     }
 

@@ -62,9 +62,9 @@ impl Endpoints {
         id: EndpointId,
         ports: Vec<Published>,
     ) -> Result<(), AttachError> {
-        let _changing = self.gate.exclusive().await;
+        let _changing = self.gate.endpoint(id).await;
         let Some(mut local) = self.planning.local(id) else { return Ok(()) };
         local.guarded_ports = ports;
-        self.addresses.store_endpoint(id, &local).await
+        self.addresses.update_endpoint(id, &local).await
     }
 }
