@@ -2,8 +2,12 @@
 //!
 //! An address stays allocated until its row is written, so that nothing else can get it in between.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
+use futures_util::future::join_all;
 use ipnet::IpNet;
 use netnode_api::compose::{HostRow, Pin, SetPins};
 use netnode_plan::{records::NetworkId, tables::catalog::Listed};
@@ -35,13 +39,12 @@ impl Endpoints {
         self.addresses.read_pins().await?;
         let rows = projects::records::<Pin>(&self.db).await?.into_iter();
         let own = rows.filter(|it| it.is_self && it.record.project == project);
-        let before: Vec<Pin> = own.map(|it| it.record).collect();
+        let before: BTreeMap<_, _> = own.map(|it| (it.record.subject(), it.record)).collect();
         let mut chosen = BTreeSet::new();
         for pin in &mut pins {
             let (network, listed) = self.networks.find(&pin.network)?;
             (pin.project, pin.network) = (project.clone(), network.to_string());
-            let old = before.iter().filter(|it| it.subject() == pin.subject());
-            let mut candidates = self.keepable(network, old, &pin.chosen);
+            let mut candidates = self.keepable(network, before.get(&pin.subject()), &pin.chosen);
             candidates.retain(|at| !avoid.contains(at) && !chosen.contains(&(network, *at)));
             pin.chosen.clear();
             for is_v6 in [false, true] {
@@ -59,20 +62,23 @@ impl Endpoints {
             }
             chosen.extend(pin.chosen.iter().map(|address| (network, *address)));
         }
-        self.write_pins(&before, &pins).await?;
+        self.write_pins(before, &pins).await?;
         Ok(pins)
     }
 
     /// The addresses that a service can keep: those of its `old` pin, and then those of its `running` container.
-    fn keepable<'a>(
+    fn keepable(
         &self,
         network: NetworkId,
-        old: impl Iterator<Item = &'a Pin>,
+        old: Option<&Pin>,
         running: &BTreeSet<IpAddr>,
     ) -> Vec<IpAddr> {
         let locals = self.planning.locals();
         let pinned_by = |address: &IpAddr| self.addresses.pinned_by(network, *address);
-        let kept = old.flat_map(|it| &it.chosen).filter(|at| pinned_by(at) == Some(self.db.id()));
+        let kept = old
+            .into_iter()
+            .flat_map(|it| &it.chosen)
+            .filter(|at| pinned_by(at) == Some(self.db.id()));
         let running = running.iter().filter(|at| {
             pinned_by(at).is_none()
                 && locals.values().any(|it| it.network == network && it.has_address(**at))
@@ -94,15 +100,20 @@ impl Endpoints {
         Ok(addresses?)
     }
 
-    async fn write_pins(&self, before: &[Pin], pins: &[Pin]) -> Result<(), OwnRowsError> {
-        let table = cluster_table(&self.db, Pin::TABLE).await?;
+    /// Submits the rows together, so that they share their commits. Every write has ended when this returns, even after a
+    /// failure, because the caller then releases the addresses that have no row.
+    async fn write_pins(
+        &self,
+        mut before: BTreeMap<String, Pin>,
+        pins: &[Pin],
+    ) -> Result<(), OwnRowsError> {
+        let table = &cluster_table(&self.db, Pin::TABLE).await?;
         let key = |pin: &Pin| format!("{}/{}", pin.subject(), self.db.id());
-        for pin in pins.iter().filter(|pin| !before.contains(pin)) {
-            table.upsert(key(pin), to_json(pin)).await?;
-        }
-        for old in before.iter().filter(|old| pins.iter().all(|it| it.subject() != old.subject())) {
-            delete_if_present(&table, key(old).as_bytes()).await?;
-        }
-        Ok(())
+        let changed = pins.iter().filter(|pin| before.remove(&pin.subject()).as_ref() != Some(pin));
+        let writes: Vec<_> = changed.map(|pin| table.upsert(key(pin), to_json(pin))).collect();
+        join_all(writes).await.into_iter().try_for_each(|it| it.map(drop))?;
+        let unused: Vec<_> = before.values().map(key).collect();
+        let deletions = unused.iter().map(|key| delete_if_present(table, key.as_bytes()));
+        Ok(join_all(deletions).await.into_iter().collect::<Result<_, _>>()?)
     }
 }
