@@ -395,7 +395,7 @@ impl Node {
             Message::Contents { network, parts } => {
                 self.repair.handle_contents(cx!(self), now, from, &network, (parts, true));
             }
-            Message::Pull(pull) => repair::handle_pull(cx!(self), now, from, pull),
+            Message::Pull(pull) => self.repair.handle_pull(cx!(self), now, from, pull),
             Message::Chunk(chunk) => self.handle_chunk(now, from, chunk),
             Message::Gone { network, gone, forgotten: false } => {
                 self.handle_gone(now, from, &network, &gone);

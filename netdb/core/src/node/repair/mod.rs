@@ -31,7 +31,7 @@ pub(crate) use self::{
     audits::passes_audit,
     gone::{GoneVerdict, confirm_deletions, has_just_failed, is_later_write, is_protected},
     held::compare_stored_rows,
-    pull::{ChunkSummary, PullState, handle_pull},
+    pull::{ChunkSummary, PullState},
 };
 use crate::node::{debug::PullInsides, env::Env};
 

@@ -144,6 +144,35 @@ fn a_node_gets_in_sync_while_it_holds_a_tombstone_that_its_peer_has_purged() {
     }
 }
 
+#[test]
+fn comparisons_back_off_while_only_one_node_holds_a_tombstone() {
+    for writers in [1, 30] {
+        let mut net = cluster(3, |_| {});
+        for key in (0..writers).map(|n| format!("row-{n}")) {
+            net.write(1, Lifetime::Cluster, &key, Operation::Create, b"v").unwrap();
+            net.start(1);
+            net.run(Duration::from_secs(2));
+        }
+        net.start(0);
+        net.run(LONG);
+        net.write(0, Lifetime::Cluster, "k", Operation::Delete, b"").unwrap();
+        for _ in 0..10 {
+            net.run(LIFE);
+            net.start(0);
+        }
+        // Node 0 can't know that node 2 has the deletion, and holds the tombstone until node 2 returns.
+        net.hosts[2].node = None;
+        net.run(LONG);
+        let compares = |net: &Net| net.node(0).stats().compares + net.node(1).stats().compares;
+        let before = compares(&net);
+        net.run(net.config.compare_interval_max * 10);
+        assert_eq!([0, 1].map(|host| tombstones(&net, host)), [1, 0]);
+        // Two nodes compare two networks, at intervals that jitter shortens by up to an eighth.
+        let count = compares(&net) - before;
+        assert!(count <= 2 * 2 * 12, "{count} comparisons with {writers} writers");
+    }
+}
+
 /// Returns three nodes, of which node 2 has updated the row unseen, was switched off and has expired.
 fn cluster_with_expired_member(max_tombstones: usize) -> Net {
     let mut net = cluster(3, |config| {
