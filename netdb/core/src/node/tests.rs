@@ -97,6 +97,23 @@ fn a_late_joiner_receives_the_rows_in_chunks() {
 }
 
 #[test]
+fn a_node_that_attaches_gets_a_limited_number_of_recent_writes_without_a_comparison() {
+    let mut net = Net::new(2);
+    net.call(0, |node, now| node.attach(now, &name("net"))).unwrap();
+    net.run(Duration::from_secs(3));
+    net.write(0, Lifetime::Cluster, "old", Operation::Create, b"v").unwrap();
+    net.run(Duration::from_secs(3));
+    for n in 0..=outbox::MAX_RECENT_WRITES {
+        net.write(0, Lifetime::Owner, &n.to_string(), Operation::Create, &[1; 100]).unwrap();
+    }
+    // The response to a pull is too large for a packet.
+    net.no_streams.extend([0, 1]);
+    net.call(1, |node, now| node.attach(now, &name("net"))).unwrap();
+    net.run(DELAY * 10);
+    assert_eq!(net.values(1).len() as u64, outbox::MAX_RECENT_WRITES);
+}
+
+#[test]
 fn a_write_still_replicates_after_all_packets_that_carried_it_were_lost() {
     let mut net = Net::new(5);
     net.attach_all();

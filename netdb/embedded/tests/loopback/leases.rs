@@ -243,7 +243,7 @@ mod simulated {
 
     /// Prints the window that the crate's guarantees state.
     #[test]
-    fn a_lease_that_is_taken_while_a_node_attaches_reaches_it_with_the_next_comparison() {
+    fn a_lease_that_is_taken_while_a_node_attaches_reaches_it_without_a_comparison() {
         let mut longest = Duration::ZERO;
         for_each_seed(seeds(), async |seed| {
             let cluster = Cluster::new(3, seed).await;
@@ -253,13 +253,14 @@ mod simulated {
             let (holder, _) = (attach(0).await.unwrap(), attach(1).await);
             cluster.converged().await;
             holder.create("job", "").await.unwrap();
-            let (start, late) = (Instant::now(), attach(2).await.unwrap());
+            let late = attach(2).await.unwrap();
+            let start = Instant::now();
             let arrival = async {
                 while late.get_one("job").await.unwrap().is_none() {
-                    sleep(Duration::from_millis(10)).await;
+                    sleep(Duration::from_millis(1)).await;
                 }
             };
-            timeout_at(start + SECOND * 5, arrival).await.unwrap();
+            timeout_at(start + Duration::from_millis(50), arrival).await.unwrap();
             longest = longest.max(start.elapsed());
         });
         println!("the longest window was {longest:?}");
