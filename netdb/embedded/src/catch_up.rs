@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use netdb_core::{
-    node::{CLUSTER_NETWORK, MAX_NETWORKS, NetworkInfo},
+    node::{CLUSTER_NETWORK, MAX_NETWORKS, NetworkInfo, RequestFailure},
     wire::inspect::{Answer, MAX_LISTED, Question},
 };
 use netdb_gossip_core::{
@@ -15,12 +15,24 @@ use netdb_gossip_core::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::{NetDb, Stopped, driver::Driver, health::is_live};
+use crate::{
+    NetDb, Stopped,
+    driver::{AskError, Driver, NEWCOMER_TOPIC},
+    health::is_live,
+};
 
 /// The delay between comparisons.
 pub(crate) const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for one peer's response.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The peers whose rows count in a comparison.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Witnesses {
+    Any,
+    /// Only the peers that have attached successfully before, or that were declared the first node.
+    Established,
+}
 
 /// The hashes of a node's rows, and of the writes that it has received, up to a cutoff time.
 #[derive(Clone, Copy)]
@@ -47,7 +59,7 @@ impl NetDb {
     /// This method is cancel-safe and has no timeout. [`NetDb::health`] explains why peers are missing.
     pub async fn wait_for_peers(&self, count: usize) -> Result<(), Stopped> {
         let since = self.cluster_time().await?;
-        while count > 0 && !self.has_caught_up(count, since).await? {
+        while count > 0 && !self.has_caught_up(count, Witnesses::Any, since).await? {
             sleep(CATCH_UP_INTERVAL).await;
         }
         Ok(())
@@ -55,7 +67,12 @@ impl NetDb {
 
     /// Whether each network matches `count` peers, or all of its peers if fewer are attached. If so, a replica stops
     /// reporting that it is alone.
-    pub(crate) async fn has_caught_up(&self, count: usize, since: Wall) -> Result<bool, Stopped> {
+    pub(crate) async fn has_caught_up(
+        &self,
+        count: usize,
+        witnesses: Witnesses,
+        since: Wall,
+    ) -> Result<bool, Stopped> {
         let mut peers = self.members().await?;
         peers.retain(|info| is_live(info) && info.member.id != self.id());
         if peers.len() < count {
@@ -63,6 +80,9 @@ impl NetDb {
         }
         let mut agreeing = BTreeMap::<Name, usize>::new();
         for peer in peers {
+            if witnesses == Witnesses::Established && !self.is_established(peer.member.id).await {
+                continue;
+            }
             // Ignore later writes that may be in transit, or a busy network would never match.
             let settled = self.call(|driver| driver.node.settled_before(driver.now())).await?;
             let cutoff = settled.max(since.0);
@@ -82,6 +102,11 @@ impl NetDb {
             }
         }
         Ok(false)
+    }
+
+    async fn is_established(&self, peer: NodeId) -> bool {
+        let response = self.ask(peer, NEWCOMER_TOPIC, []).await;
+        response == Err(AskError::Unanswered(RequestFailure::Refused))
     }
 
     /// The hashes of the networks that are in sync on `node`. Networks are missing if the node doesn't respond.

@@ -40,7 +40,7 @@ pub(crate) use self::condition::Condition;
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
 pub(crate) use self::replica::ReplicaState;
 pub(crate) use self::requests::WriteRequest;
-pub(crate) use self::topics::IncomingRequest;
+pub(crate) use self::topics::{IncomingRequest, NEWCOMER_TOPIC};
 use self::{
     acks::CommitWaiters,
     backlog::{Backlogs, MinRtts},

@@ -8,11 +8,14 @@ use netdb_core::{
     node::{AttachError as Refused, CLUSTER_NETWORK, MemberInfo, MemberState, NetworkInfo},
     rendezvous,
 };
-use netdb_gossip_core::identity::{Name, NameError, NodeId};
+use netdb_gossip_core::{
+    identity::{Name, NameError, NodeId},
+    time::Wall,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    catch_up::CATCH_UP_INTERVAL,
+    catch_up::{CATCH_UP_INTERVAL, Witnesses},
     db::{ChangeError, NetDb},
     driver::SyncError,
     health::is_live,
@@ -37,11 +40,11 @@ pub enum AttachError {
     #[error("the change was applied, but is not saved to disk yet: {0}")]
     NotDurable(StorageError),
     /// A new node has reached no peer that has the network within a minute, although an absent peer may have it. The
-    /// value has the reason for each entry of a replica's peer list that failed. The node stays attached, and goes on
-    /// looking for its peers.
+    /// value has the reason for each entry of a replica's peer list that failed. Other new nodes without rows don't
+    /// count as such peers. The node stays attached, and goes on looking for its peers.
     #[error(
-        "this new node has reached no peer that has the network, and an absent peer may hold its rows; check the peer \
-         list and start the peers, or call `NetDb::start_alone` if this node is the first{}",
+        "this new node has reached no peer that has the network's rows, and an absent peer may hold them; check the \
+         peer list and start the peers, or call `NetDb::start_alone` if this node is the first{}",
         .0.iter().map(|(peer, why)| format!("; {peer}: {why}")).collect::<Vec<_>>().concat()
     )]
     NoPeer(BTreeMap<String, String>),
@@ -165,7 +168,7 @@ impl Network {
             let rows = self.row_count().await?;
             if rows > most_rows {
                 most_rows = rows;
-            } else if self.db.is_newcomer().await? && !self.has_peer().await? {
+            } else if self.db.is_newcomer().await? && self.lacks_source().await? {
                 return Err(AttachError::NoPeer(self.db.unreached_peers().await?));
             } else {
                 return Err(AttachError::NotSynced(self.name));
@@ -184,25 +187,48 @@ impl Network {
             if !self.db.is_newcomer().await? {
                 return Ok(());
             }
-            // The peer may fail during the comparison.
-            if self.can_learn_rows().await?
-                && self.db.has_caught_up(1, since).await?
-                && self.can_learn_rows().await?
-            {
+            if self.matches_one_peer(since).await? || self.matches_all_peers(since).await? {
                 return self.db.mark_established().await;
             }
             sleep(CATCH_UP_INTERVAL).await;
         }
     }
 
+    /// An empty network on another new node proves nothing, because that node may be waiting for the same rows.
+    async fn matches_one_peer(&self, since: Wall) -> Result<bool, Stopped> {
+        let witnesses =
+            if self.has_received_writes().await? { Witnesses::Any } else { Witnesses::Established };
+        // The peer may fail during the comparison.
+        Ok(self.can_learn_rows().await?
+            && self.db.has_caught_up(1, witnesses, since).await?
+            && self.can_learn_rows().await?)
+    }
+
+    /// Whether no peer is missing, and all peers have the same rows. A cluster of new nodes starts in this way.
+    async fn matches_all_peers(&self, since: Wall) -> Result<bool, Stopped> {
+        let peer_count = || self.db.call(|driver| driver.peer_count_if_all_are_present());
+        let Some(count) = peer_count().await? else { return Ok(false) };
+        Ok(self.db.has_caught_up(count, Witnesses::Any, since).await?
+            && peer_count().await? == Some(count))
+    }
+
+    /// Whether no live peer has rows that this node could fetch.
+    async fn lacks_source(&self) -> Result<bool, Stopped> {
+        let Some(info) = self.info().await? else { return Ok(true) };
+        Ok(info.peers == 0 || (info.synced && !self.has_received_writes().await?))
+    }
+
+    async fn has_received_writes(&self) -> Result<bool, Stopped> {
+        let name = self.name.clone();
+        let writers = self.db.call(move |driver| driver.node.received(&name)).await?;
+        Ok(writers.iter().any(|(writer, _)| writer.node != self.db.id()))
+    }
+
     /// Whether a live peer has the network, or no member is absent that could have it.
     async fn can_learn_rows(&self) -> Result<bool, Stopped> {
         let is_accounted_for = |it: &MemberInfo| is_live(it) || it.state == MemberState::Left;
-        Ok(self.has_peer().await? || self.db.members().await?.iter().all(is_accounted_for))
-    }
-
-    async fn has_peer(&self) -> Result<bool, Stopped> {
-        Ok(self.info().await?.is_some_and(|info| info.peers > 0))
+        let has_peer = self.info().await?.is_some_and(|info| info.peers > 0);
+        Ok(has_peer || self.db.members().await?.iter().all(is_accounted_for))
     }
 
     async fn row_count(&self) -> Result<usize, Stopped> {

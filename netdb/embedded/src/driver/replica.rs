@@ -10,7 +10,7 @@ use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::{Name, NetworkInfo, ip_version::IpVersion};
+use crate::{Name, NetworkInfo, health::is_live, ip_version::IpVersion};
 
 /// Why an entry of a replica's peer list was not reached. The replica keeps retrying.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -59,6 +59,8 @@ pub(crate) struct ReplicaState {
     pub(super) token: Token,
     /// See [`NetDb::unreached_peers`](crate::NetDb::unreached_peers).
     pub(crate) unreached: BTreeMap<String, PeerError>,
+    /// The entries of the peer list whose first contact has not ended yet.
+    untried: BTreeSet<String>,
     /// `None` if the listening address determines the IP version.
     pub(crate) ip_version: Option<IpVersion>,
     /// Whether the replica started as the only member despite its peer list, and has not caught up with a peer since.
@@ -77,10 +79,11 @@ impl ReplicaState {
         ip_version: Option<IpVersion>,
         discovery: oneshot::Sender<()>,
     ) -> Self {
-        let (unreached, lost, replaced) = Default::default();
+        let (unreached, untried, lost, replaced) = Default::default();
         Self {
             token,
             unreached,
+            untried,
             ip_version,
             lost,
             replaced,
@@ -93,11 +96,12 @@ impl ReplicaState {
 impl Driver {
     /// Makes a replica without other members report that it is alone. The core reports that only if it knows members. A
     /// replica whose peer list is empty is the first one, and waits for nobody.
-    pub(crate) fn expect_peers(&mut self, has_peers: bool) {
-        if !has_peers {
+    pub(crate) fn expect_peers(&mut self, peers: BTreeSet<String>) {
+        if peers.is_empty() {
             return self.node.mark_established();
         }
         let Some(replica) = &mut self.replica else { return };
+        replica.untried = peers;
         let members = self.node.states().filter(|(_, state)| *state != MemberState::Left);
         replica.awaits_first_peer = members.count() <= 1;
         self.review_expected_merge();
@@ -115,11 +119,25 @@ impl Driver {
         peer: &str,
         error: Option<PeerError>,
     ) -> Option<PeerError> {
-        let unreached = &mut self.replica.as_mut()?.unreached;
+        let ReplicaState { unreached, untried, .. } = self.replica.as_mut()?;
+        untried.remove(peer);
         let previous = unreached.remove(peer);
         unreached.extend(error.map(|error| (peer.to_owned(), error)));
         self.review_expected_merge();
         previous
+    }
+
+    /// The number of other members, if all of them are live and every entry of a replica's peer list has been reached.
+    pub(crate) fn peer_count_if_all_are_present(&self) -> Option<usize> {
+        let mut replica = self.replica.iter();
+        let is_list_reached = replica.all(|it| it.untried.is_empty() && it.unreached.is_empty());
+        let live: BTreeSet<NodeId> =
+            self.node.members().into_iter().filter(is_live).map(|it| it.member.id).collect();
+        // After a merge, the roster lists the other group before the member list does.
+        let mut roster = self.node.roster(self.now()).nodes.into_iter();
+        let is_complete =
+            roster.all(|(id, it)| live.contains(&id) || it.has_left || it.is_given_up);
+        (is_list_reached && is_complete).then(|| live.len().saturating_sub(1))
     }
 
     /// A peer that was not reached may belong to a group that this replica has never met.

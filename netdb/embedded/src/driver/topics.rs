@@ -14,6 +14,9 @@ use crate::reply::{Reply, Stopped};
 
 /// Maximum number of topics served by a node.
 pub const MAX_TOPICS: usize = 64;
+/// A node responds to this topic only until its first [`attach`](crate::NetDb::attach) has succeeded. Other nodes refuse
+/// the request, as do the releases that don't track that state.
+pub(crate) const NEWCOMER_TOPIC: &str = "_newcomer";
 
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +89,7 @@ impl Topics {
         queue: mpsc::Sender<IncomingRequest>,
     ) -> Result<(), ServeError> {
         self.handlers.retain(|_, queue| !queue.is_closed());
-        if self.handlers.contains_key(&topic) {
+        if self.handlers.contains_key(&topic) || topic.as_str() == NEWCOMER_TOPIC {
             return Err(ServeError::Served(topic));
         }
         if self.handlers.len() >= MAX_TOPICS {
@@ -142,7 +145,9 @@ impl Driver {
 
     pub(super) fn handle_request(&mut self, topic: &Name, asked: IncomingRequest) {
         let (from, id) = (asked.from, asked.id);
-        if !self.topics.dispatch(topic, asked) {
+        if topic.as_str() == NEWCOMER_TOPIC {
+            self.respond(from, id, self.node.is_newcomer().then(Vec::new));
+        } else if !self.topics.dispatch(topic, asked) {
             self.respond(from, id, None);
         }
     }

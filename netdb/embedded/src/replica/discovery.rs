@@ -29,7 +29,7 @@ use super::peer::Peer;
 use crate::{
     JoinAttemptError,
     address::ipv6_wildcard,
-    catch_up::CATCH_UP_INTERVAL,
+    catch_up::{CATCH_UP_INTERVAL, Witnesses},
     clock::wall,
     db::{NetDb, Shared},
     driver::{Driver, PeerError},
@@ -212,7 +212,7 @@ pub(crate) async fn catch_up(node: &Weak<Shared>) -> Result<(), Stopped> {
     while handle(node)?.call(|driver| driver.awaits_first_peer()).await? {
         let since = handle(node)?.cluster_time().await?;
         sleep(CATCH_UP_INTERVAL).await;
-        handle(node)?.has_caught_up(1, since).await?;
+        handle(node)?.has_caught_up(1, Witnesses::Any, since).await?;
     }
     Ok(())
 }

@@ -62,7 +62,10 @@ async fn open(config: Config, port: u16, peers: &[&str]) -> NetDb {
 }
 
 async fn open_pair(peers: &[&str]) -> [NetDb; 2] {
-    [open(in_memory(0), 7000, peers).await, open(in_memory(1), 7001, peers).await]
+    let first = open(in_memory(0), 7000, peers).await;
+    // Some of the peer lists have entries at which no replica runs.
+    first.start_alone().await.unwrap();
+    [first, open(in_memory(1), 7001, peers).await]
 }
 
 async fn advertised(db: &NetDb) -> IpAddr {

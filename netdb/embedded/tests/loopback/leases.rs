@@ -404,6 +404,64 @@ mod simulated {
     }
 
     #[test]
+    fn two_new_nodes_do_not_take_each_others_empty_tables_for_the_clusters() {
+        for_each_seed(0..4, async |seed| {
+            let mut cluster = Cluster::new(1, seed).await;
+            let table = cluster.node(0).attach("shop").await.unwrap().table("t", Lifetime::Cluster);
+            table.unwrap().upsert("k", "real").await.unwrap();
+            // With odd seeds, the new nodes know the first node only from their peer lists.
+            if seed % 2 == 1 {
+                cluster.kill(0).await;
+            }
+            let new = [cluster.add_node().await, cluster.add_node().await];
+            cluster.converged().await;
+            cluster.kill(0).await;
+            let [a, b] = new.map(|index| cluster.node(index));
+            let count = async || {
+                tokio::join!(count_rows(&a, Lifetime::Cluster), count_rows(&b, Lifetime::Cluster))
+            };
+            let rows = count().await;
+            assert!(
+                matches!(rows, (Err(AttachError::NoPeer(_)), Err(AttachError::NoPeer(_)))),
+                "{rows:?}"
+            );
+            let (rows, _) = tokio::join!(count(), cluster.restart(0));
+            assert_eq!(rows, (Ok(1), Ok(1)));
+        });
+    }
+
+    #[test]
+    fn a_new_node_attaches_to_an_empty_network_of_an_established_peer_while_another_is_off() {
+        for_each_seed(0..3, async |seed| {
+            let mut cluster = Cluster::new(2, seed).await;
+            cluster.node(0).attach("shop").await.unwrap();
+            cluster.kill(1).await;
+            let new = cluster.add_node().await;
+            assert_eq!(count_rows(&cluster.node(new), Lifetime::Cluster).await, Ok(0));
+        });
+    }
+
+    #[test]
+    fn new_nodes_start_with_empty_tables_once_none_of_them_is_missing() {
+        for_each_seed(0..3, async |seed| {
+            let mut cluster = three_with_rows(seed).await;
+            for index in 0..3 {
+                cluster.kill(index).await;
+            }
+            let a = cluster.restart_without_disk(0).await;
+            cluster.restart_without_disk(1).await;
+            assert!(matches!(a.attach("shop").await, Err(AttachError::NoPeer(_))));
+            let last = cluster.restart_without_disk(2).await;
+            for db in [last, a] {
+                assert_eq!(
+                    timeout(SECOND * 15, count_rows(&db, Lifetime::Cluster)).await,
+                    Ok(Ok(0))
+                );
+            }
+        });
+    }
+
+    #[test]
     fn attaching_fails_if_the_only_peer_with_the_rows_runs_but_is_out_of_reach() {
         for_each_seed(0..3, async |seed| {
             let cluster = Cluster::new(3, seed).await;

@@ -222,6 +222,7 @@ async fn a_replica_resolves_peer_names_and_starts_despite_silent_or_unresolvable
     // `no..invalid` fails to resolve without any DNS query, because the resolver rejects its empty label.
     let mut peers = vec![silent.local_addr().unwrap().to_string(), "no..invalid".to_owned()];
     let a = soon("a start alone", NetDb::open_replica(local("a"), SECRET, &peers)).await.unwrap();
+    a.start_alone().await.unwrap();
     peers.push(format!(" localhost:{}", a.local_addr().port()));
     let b = NetDb::open_replica(local("b"), &format!("{SECRET}\n"), &peers).await.unwrap();
     assert_one_cluster(&[&a, &b]).await;

@@ -237,7 +237,7 @@ fn a_deletion_wins_when_two_groups_that_have_never_met_merge() {
             cluster.kill(index).await;
         }
         for index in 0..4 {
-            cluster.restart_without_disk(index).await;
+            cluster.restart_without_disk(index).await.start_alone().await.unwrap();
         }
         let mut tables = Vec::new();
         for index in 0..4 {
