@@ -6,6 +6,7 @@ mod change;
 mod deploy;
 mod differences;
 mod docker;
+mod engine;
 mod held;
 mod model;
 mod move_guards;
@@ -18,6 +19,7 @@ mod ps;
 mod sources;
 #[cfg(test)]
 mod tests;
+mod trial;
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +28,7 @@ use std::{
 
 use netnode_api::{
     client::{Client, ClientError},
-    compose::{Projects, shell_word},
+    compose::{DockerSetup, Projects, shell_word},
     error::Code,
     networks::CreateNetwork,
 };
@@ -35,9 +37,11 @@ use tokio::time::{Instant, sleep};
 
 pub(super) use self::change::remove_override_files;
 use self::{
-    deploy::hosts::Cluster,
+    deploy::hosts::{Cluster, project_in},
+    docker::Background,
     plan::{Action, Facts, OverrideFile, Plan},
     sources::Sources,
+    trial::Trial,
 };
 use super::print_json;
 use crate::{
@@ -49,6 +53,7 @@ use crate::{
 
 /// How long to wait for netnode to add the networks to Docker.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(20);
+const DOCKER_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often to try again while another host is creating the same network.
 const CREATE_RETRIES: usize = 5;
@@ -68,46 +73,59 @@ pub(super) async fn run(options: Compose, client: &Client, io: &mut Io<'_>) -> R
             print(io, &result)
         };
     }
-    let cluster = Cluster::read(client).await?;
-    let project = || project_name(&options, &cluster);
+    let cluster = || Cluster::read(client);
     match &options.command {
-        Some(ComposeCommand::Up(up)) => deploy::up::run((&options, up), (client, &cluster), io),
-        Some(ComposeCommand::Move(request)) => {
-            deploy::moves::run((&options, request), (client, cluster), io).await
+        Some(ComposeCommand::Up(up)) => {
+            deploy::up::run((&options, up), (client, &cluster().await?), io)
         }
-        Some(ComposeCommand::Ps) => ps::run(&project()?, &cluster.projects, options.json, io),
+        Some(ComposeCommand::Move(request)) => {
+            deploy::moves::run((&options, request), (client, cluster().await?), io).await
+        }
+        Some(ComposeCommand::Ps) => {
+            let projects = client.projects().await?;
+            ps::run(&project_name(&options, &projects)?, &projects, options.json, io)
+        }
         Some(ComposeCommand::Logs(logs)) => {
-            deploy::logs::run((&project()?, logs, options.json), (client, &cluster), io)
+            let cluster = cluster().await?;
+            let project = project_name(&options, &cluster.projects)?;
+            deploy::logs::run((&project, logs, options.json), (client, &cluster), io)
         }
         Some(ComposeCommand::Exec(_)) if options.dry_run || options.json => {
             Err(Failure::Usage("`exec` has neither a dry run nor JSON output".into()))
         }
         Some(ComposeCommand::Exec(exec)) => {
-            deploy::exec::run((&project()?, exec), (client, &cluster), io)
+            let cluster = cluster().await?;
+            let project = project_name(&options, &cluster.projects)?;
+            deploy::exec::run((&project, exec), (client, &cluster), io)
         }
         Some(ComposeCommand::Place(request)) => {
-            match request.host.as_deref().filter(|it| !cluster.is_self(it)) {
-                Some(host) => deploy::place::run((&options, request, host), (client, &cluster), io),
-                None if request.directory.is_some() => Err(Failure::Usage(
+            if let Some(host) = &request.host
+                && let cluster = cluster().await?
+                && !cluster.is_self(host)
+            {
+                deploy::place::run((&options, request, host), (client, &cluster), io)
+            } else if request.directory.is_some() {
+                Err(Failure::Usage(
                     "--directory is only for another host. Run this command in the project's directory".into(),
-                )),
-                None => update(&options, Some(request), (client, cluster.projects), io).await,
+                ))
+            } else {
+                update(&options, Some(request), client, io).await
             }
         }
-        _ => update(&options, None, (client, cluster.projects), io).await,
+        _ => update(&options, None, client, io).await,
     }
 }
 
 /// The project of a command that needs none of its files. Compose is asked only if this directory has no placement.
-fn project_name(options: &Compose, cluster: &Cluster) -> Result<String, Failure> {
+fn project_name(options: &Compose, projects: &Projects) -> Result<String, Failure> {
     let files = &options.files;
     let is_plain = files.file.is_empty()
         && files.env_file.is_empty()
         && std::env::vars_os().all(|it| !it.0.as_encoded_bytes().starts_with(b"COMPOSE_"));
-    let placed = cluster.project_in(files.directory().as_ref()).filter(|_| is_plain);
+    let placed = project_in(projects, files.directory().as_ref()).filter(|_| is_plain);
     match files.project_name.as_deref().or(placed) {
         Some(name) => Ok(name.to_owned()),
-        None => Ok(Sources::find(files)?.read(None)?.0.name),
+        None => Ok(Sources::find(files)?.read_profiles(None)?.0.name),
     }
 }
 
@@ -115,22 +133,28 @@ fn project_name(options: &Compose, cluster: &Cluster) -> Result<String, Failure>
 async fn update(
     options: &Compose,
     request: Option<&PlaceServices>,
-    (client, projects): (&Client, Projects),
+    client: &Client,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
     let sources = Sources::find(&options.files)?;
-    let (project, unread_profiles) = sources.read(None)?;
+    let (trial, reader) = (Trial::start(&sources, request.is_some()), sources.clone());
+    let reading = Background::start(move || reader.read());
+    let (status, cluster, projects, setup) =
+        tokio::join!(client.status(), client.networks(), client.projects(), client.docker_setup());
+    let (status, docker) = (status?, docker::networks());
+    let (project, unread_profiles) = reading.wait()?;
     let mut facts = Facts {
         project,
-        host: client.status().await?.name,
+        host: status.name,
+        host_id: status.node,
         directory: options.files.directory(),
         command: options.files.command(),
         place_command: None,
         may_share: options.share || request.is_some_and(|it| it.share),
         has_ordered_flag: request.is_some_and(|it| it.ordered),
-        cluster: client.networks().await?,
-        projects,
-        docker: docker::networks()?,
+        cluster: cluster?,
+        projects: projects?,
+        docker: docker?,
     };
     let request = request.map(|it| assignment::with_earlier_options(&facts, it));
     let request = request.as_ref();
@@ -143,10 +167,9 @@ async fn update(
         let (compose, word) = (&facts.command, shell_word(profile));
         format!("the services and networks of profile {profile} are skipped, because `docker {compose} --profile {word} config` fails")
     }));
-    add_differences(client, &facts, &mut plan).await?;
+    add_differences(client, (&facts, setup), &mut plan).await?;
     plan.obstacles.extend(assignment::check_profiles(&facts, !unread_profiles.is_empty()));
-    let pending =
-        place::prepare(client, (&facts, &sources), (services, request), &mut plan).await?;
+    let pending = place::prepare((&facts, &sources, trial), (services, request), &mut plan)?;
     if plan.obstacles.is_empty() && !plan.networks.is_empty() && !options.dry_run {
         apply(client, &mut facts, &mut plan).await?;
     }
@@ -163,7 +186,11 @@ async fn update(
 }
 
 /// Adds the refusals and warnings about behaviour that differs from Docker's bridge.
-async fn add_differences(client: &Client, facts: &Facts, plan: &mut Plan) -> Result<(), Failure> {
+async fn add_differences(
+    client: &Client,
+    (facts, setup): (&Facts, Result<DockerSetup, ClientError>),
+    plan: &mut Plan,
+) -> Result<(), Failure> {
     let mut refusals = BTreeSet::new();
     for network in differences::new_networks(&facts.project, plan) {
         refusals.extend(client.check_network(&network).await?);
@@ -177,8 +204,7 @@ async fn add_differences(client: &Client, facts: &Facts, plan: &mut Plan) -> Res
         // The other obstacles may tell the user to stop the project, which would then stay down.
         plan.obstacles = refusals;
     } else if !plan.networks.is_empty() && plan.obstacles.is_empty() {
-        let setup = client.docker_setup().await?;
-        plan.warnings.extend(differences::warnings(&facts.project, plan, &setup));
+        plan.warnings.extend(differences::warnings(&facts.project, plan, &setup?));
     }
     Ok(())
 }
@@ -230,12 +256,12 @@ async fn apply(client: &Client, facts: &mut Facts, plan: &mut Plan) -> Result<()
         }
     }
     // Another host may have taken one of the names in the meantime.
-    (facts.cluster, facts.projects) = (client.networks().await?, client.projects().await?);
+    (facts.cluster, facts.projects) = tokio::try_join!(client.networks(), client.projects())?;
     plan.obstacles = facts.plan().obstacles;
     if !plan.obstacles.is_empty() {
         return Ok(());
     }
-    client.store(&client.status().await?.node, &facts.participation(plan)).await?;
+    client.store(&facts.host_id, &facts.participation(plan)).await?;
     let deadline = Instant::now() + DOCKER_TIMEOUT;
     loop {
         let present = docker::networks()?;
@@ -250,7 +276,7 @@ async fn apply(client: &Client, facts: &mut Facts, plan: &mut Plan) -> Result<()
                 missing.name
             )));
         }
-        sleep(POLL_INTERVAL).await;
+        sleep(DOCKER_INTERVAL).await;
     }
 }
 

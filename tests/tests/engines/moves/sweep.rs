@@ -68,7 +68,7 @@ async fn a_move_resumes_after_the_sources_agent_was_killed_during_the_commit() {
     let test = "a_move_resumes_after_the_sources_agent_was_killed_during_the_commit";
     let Some(mut lab) = Lab::start(test).await else { return };
     lab.resume().await;
-    let point = Point::new(Moment::After, Side::Target, "place: docker container inspect", 1);
+    let point = Point::new(Moment::After, Side::Target, "place: docker compose config", 2);
     let (victim, reach) = (Victim::Agent(Side::Source), Reach::Alone);
     Kill { point, victim, reach, recovery: Recovery::Resume }.run(&mut lab).await;
 }

@@ -46,9 +46,12 @@ pub(super) async fn run(
         ComposeChange::AllowCopies(held) => (Command::AllowCopies, held, "all hosts that run it"),
         ComposeChange::Undo { force } => {
             // With `-p`, the command also works outside the project's directory.
-            let project = read_project(options)?.name;
-            let candidates = Sources::find(&options.files).map(|it| it.candidates(&project));
-            let candidates = candidates.unwrap_or_default();
+            let sources = Sources::find(&options.files);
+            let (project, sources) = match &options.files.project_name {
+                Some(name) => (name.clone(), sources.ok()),
+                None => sources.and_then(|it| Ok((it.read_profiles(None)?.0.name, Some(it))))?,
+            };
+            let candidates = sources.map_or_default(|it| it.candidates(&project));
             let projects = &match client.projects().await {
                 // The service responds like this while it is idle.
                 Err(ClientError::Refused(it)) if it.code == Code::Starting => {
@@ -124,7 +127,7 @@ fn check_name(project: &str, projects: &Projects, files: &[PathBuf]) -> Result<(
 fn read_project(options: &Compose) -> Result<Project, Failure> {
     match &options.files.project_name {
         Some(name) => Ok(Project { name: name.clone(), ..Project::default() }),
-        None => Ok(Sources::find(&options.files)?.read(None)?.0),
+        None => Ok(Sources::find(&options.files)?.read_profiles(None)?.0),
     }
 }
 
@@ -254,10 +257,7 @@ async fn undo_without_cluster(
 
 fn check_stopped(options: &Compose, networks: &[&str]) -> Result<(), Failure> {
     for name in networks {
-        let filter = format!("network={name}");
-        if let Some(running) =
-            docker::run(&["ps", "--format", "{{.Names}}", "--filter", &filter])?.lines().next()
-        {
+        if let Some(running) = docker::running_on(name)? {
             return Err(Failure::Failed(format!(
                 "container {running} is running on network {name}, so nothing was changed. Run `docker {} stop` first",
                 options.files.command()

@@ -1,19 +1,30 @@
-//! Runs the `docker` command, which reaches the same engine and reads the same files as the user's next command.
+//! Queries Docker and runs the `docker` command, with the same engine and the same files as the user's next command.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
     io::{self, Write},
+    net::IpAddr,
+    panic,
     path::{Component, Path, PathBuf},
     process::{Command, Output, Stdio},
+    thread::{self, JoinHandle},
 };
 
 use netnode_api::compose::{PROJECT_LABEL, is_anonymous_volume, shell_word};
 use netnode_lifecycle::docker::{COMPOSE_PROJECT, or_default};
 use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::json;
 
-use super::{model::Project, sources::parse};
+use super::{
+    engine::{Engine, escape},
+    model::Project,
+};
 use crate::{args::compose::Files, failure::Failure};
+
+pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
+/// Selects the containers that don't belong to `docker compose run`.
+const REGULAR_FILTER: &str = "com.docker.compose.oneoff=False";
 
 /// Docker's networks by name, each with whether it is a network of `netdbctl compose`.
 pub(super) type Networks = BTreeMap<String, bool>;
@@ -45,6 +56,89 @@ pub(super) struct Volume {
     pub(super) options: BTreeMap<String, String>,
     #[serde(deserialize_with = "or_default")]
     pub(super) labels: BTreeMap<String, String>,
+}
+
+/// A container in Docker's list.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ListedContainer {
+    id: String,
+    state: String,
+    #[serde(deserialize_with = "or_default")]
+    labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    mounts: Vec<Named>,
+    #[serde(deserialize_with = "or_default")]
+    network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Named {
+    name: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct NetworkSettings {
+    #[serde(deserialize_with = "or_default")]
+    networks: BTreeMap<String, Attachment>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Attachment {
+    #[serde(rename = "IPAddress")]
+    ipv4: String,
+    #[serde(rename = "GlobalIPv6Address")]
+    ipv6: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Network {
+    name: String,
+    driver: String,
+    internal: bool,
+    #[serde(deserialize_with = "or_default")]
+    labels: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct VolumeList {
+    #[serde(deserialize_with = "or_default")]
+    volumes: Vec<Volume>,
+}
+
+/// Work that goes on beside the command, such as a run of Compose.
+pub(super) struct Background<T>(JoinHandle<Result<T, Failure>>);
+
+impl<T: Send + 'static> Background<T> {
+    pub(super) fn start(work: impl FnOnce() -> Result<T, Failure> + Send + 'static) -> Self {
+        Self(thread::spawn(work))
+    }
+
+    pub(super) fn wait(self) -> Result<T, Failure> {
+        self.0.join().unwrap_or_else(|it| panic::resume_unwind(it))
+    }
+}
+
+impl ListedContainer {
+    pub(super) fn service(&self) -> &str {
+        self.label(SERVICE_LABEL)
+    }
+
+    /// The names of its networks, each with its addresses there. A stopped container has no addresses.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = (&String, BTreeSet<IpAddr>)> {
+        self.network_settings.networks.iter().map(|(name, Attachment { ipv4, ipv6 })| {
+            (name, [ipv4, ipv6].iter().filter_map(|it| it.parse().ok()).collect())
+        })
+    }
+
+    fn label(&self, name: &str) -> &str {
+        self.labels.get(name).map_or("", String::as_str)
+    }
 }
 
 impl Files {
@@ -123,30 +217,39 @@ fn working_directory() -> PathBuf {
 
 /// The Compose projects that have containers on this host, each with the directory in which they were started.
 pub(super) fn project_directories() -> Result<BTreeSet<(String, PathBuf)>, Failure> {
-    let filter = format!("label={COMPOSE_PROJECT}");
-    let format = format!(
-        "{{{{.Label {COMPOSE_PROJECT:?}}}}}\t{{{{.Label \"{COMPOSE_PROJECT}.working_dir\"}}}}"
-    );
-    let listed = run(&["ps", "--all", "--filter", &filter, "--format", &format])?;
-    let rows = listed.lines().filter_map(|line| line.split_once('\t'));
-    Ok(rows.map(|(project, directory)| (project.into(), directory.into())).collect())
+    let directory = format!("{COMPOSE_PROJECT}.working_dir");
+    let all = labelled_containers(&[COMPOSE_PROJECT])?;
+    Ok(all
+        .iter()
+        .map(|it| (it.label(COMPOSE_PROJECT).into(), it.label(&directory).into()))
+        .collect())
 }
 
-/// The IDs of a project's containers, with the newest first, and without those of `docker compose run`.
+/// A project's containers, with the newest first, and without those of `docker compose run`.
+pub(super) fn containers(project: &str) -> Result<Vec<ListedContainer>, Failure> {
+    labelled_containers(&[&format!("{COMPOSE_PROJECT}={project}"), REGULAR_FILTER])
+}
+
+/// The IDs of [`containers`].
 pub(super) fn container_ids(project: &str) -> Result<Vec<String>, Failure> {
-    let of_project = format!("label={COMPOSE_PROJECT}={project}");
-    let regular = "label=com.docker.compose.oneoff=False";
-    let ids = run(&[
-        "ps",
-        "--all",
-        "--quiet",
-        "--no-trunc",
-        "--filter",
-        &of_project,
-        "--filter",
-        regular,
-    ])?;
-    Ok(ids.lines().map(String::from).collect())
+    Ok(containers(project)?.into_iter().map(|it| it.id).collect())
+}
+
+/// The containers that have all these labels, running or not.
+fn labelled_containers(labels: &[&str]) -> Result<Vec<ListedContainer>, Failure> {
+    let filters = escape(&json!({ "label": labels }).to_string());
+    Engine::connect()?.get(&format!("/containers/json?all=1&filters={filters}"))
+}
+
+/// The name of a container that runs on a network, if there is one.
+pub(super) fn running_on(network: &str) -> Result<Option<String>, Failure> {
+    let filters = escape(&json!({ "network": [network] }).to_string());
+    let all: serde_json::Value =
+        Engine::connect()?.get(&format!("/containers/json?filters={filters}"))?;
+    let names = all.pointer("/0/Names").and_then(|it| it.as_array()).into_iter().flatten();
+    // The other names are those of links.
+    let mut names = names.filter_map(|it| it.as_str()?.strip_prefix('/'));
+    Ok(names.find(|it| !it.contains('/')).map(String::from))
 }
 
 pub(super) fn compose_version() -> Result<String, Failure> {
@@ -154,16 +257,14 @@ pub(super) fn compose_version() -> Result<String, Failure> {
 }
 
 pub(super) fn networks() -> Result<Networks, Failure> {
-    let format = format!("{{{{.Name}}}}\t{{{{.Label {PROJECT_LABEL:?}}}}}");
-    let listed = run(&["network", "ls", "--format", &format])?;
-    let rows = listed.lines().filter_map(|line| line.rsplit_once('\t'));
-    Ok(rows.map(|(name, project)| (name.to_owned(), !project.is_empty())).collect())
+    let all: Vec<Network> = Engine::connect()?.get("/networks")?;
+    let is_ours = |it: &Network| it.labels.get(PROJECT_LABEL).is_some_and(|it| !it.is_empty());
+    Ok(all.iter().map(|it| (it.name.clone(), is_ours(it))).collect())
 }
 
 pub(super) fn drivers() -> Result<Drivers, Failure> {
-    let listed = run(&["network", "ls", "--format", "{{.Name}}\t{{.Driver}}\t{{.Internal}}"])?;
-    let rows = listed.lines().filter_map(|line| line.strip_suffix("\tfalse")?.rsplit_once('\t'));
-    Ok(rows.map(|(name, driver)| (name.to_owned(), driver.to_owned())).collect())
+    let all: Vec<Network> = Engine::connect()?.get("/networks")?;
+    Ok(all.into_iter().filter(|it| !it.internal).map(|it| (it.name, it.driver)).collect())
 }
 
 /// Adds the driver and the options of the external volumes that exist on this host. The Compose file has neither.
@@ -183,52 +284,58 @@ pub(super) fn describe_external_volumes(project: &mut Project) {
 pub(super) fn volumes<'a>(
     names: impl IntoIterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, Volume>, Failure> {
-    Ok(inspect::<Volume>("volume", names)?.into_iter().map(|it| (it.name.clone(), it)).collect())
+    inspect(Object::Volume, names)
 }
 
-/// Describes the containers, images or volumes that exist. Docker fails for a missing object, but prints the others.
+#[derive(Clone, Copy)]
+pub(super) enum Object {
+    Container,
+    Image,
+    Volume,
+}
+
+/// Describes the objects with these names or IDs, as far as they exist.
 pub(super) fn inspect<'a, T: DeserializeOwned>(
-    kind: &str,
+    kind: Object,
     names: impl IntoIterator<Item = &'a String>,
-) -> Result<Vec<T>, Failure> {
-    let names = Vec::from_iter(names);
+) -> Result<BTreeMap<String, T>, Failure> {
+    let names: BTreeSet<_> = names.into_iter().filter(|it| !it.is_empty()).collect();
+    let mut found = BTreeMap::new();
     if names.is_empty() {
-        return Ok(Vec::new());
+        return Ok(found);
     }
-    let done = Command::new("docker").args([kind, "inspect", "--"]).args(names).output();
-    let only_misses = |it: &Output| {
-        let said = String::from_utf8_lossy(&it.stderr).to_lowercase();
-        it.status.code() == Some(1) && said.contains("no such") && !said.contains("no such file")
-    };
-    match done {
-        Ok(done) if only_misses(&done) => parse(&String::from_utf8_lossy(&done.stdout)),
-        done => parse(&stdout_of(&format!("{kind} inspect"), done)?),
+    let mut engine = Engine::connect()?;
+    for name in names {
+        let path = match kind {
+            Object::Container => format!("/containers/{}/json", escape(name)),
+            Object::Image => format!("/images/{}/json", escape(name)),
+            Object::Volume => format!("/volumes/{}", escape(name)),
+        };
+        found.extend(engine.find(&path)?.map(|it| (name.clone(), it)));
     }
+    Ok(found)
 }
 
 pub(super) fn storage(project: &Project) -> Result<Storage, Failure> {
     let mut storage = Storage::default();
-    let volumes = run(&["volume", "ls", "--format", "{{.Name}}\t{{.Mountpoint}}"])?;
-    for (name, path) in volumes.lines().filter_map(|line| line.split_once('\t')) {
+    let VolumeList { volumes } = Engine::connect()?.get("/volumes")?;
+    for Volume { name, mountpoint, .. } in volumes {
         if let Some(volume) = project.volumes.values().find(|it| it.name == name) {
             // A volume with options is mounted only while a container uses it.
             let is_empty = volume.driver_opts.is_empty()
-                && fs::read_dir(path).is_ok_and(|mut files| files.next().is_none());
-            storage.volumes.insert(name.to_owned());
-            storage.empty_volumes.extend(is_empty.then(|| name.to_owned()));
+                && fs::read_dir(mountpoint).is_ok_and(|mut files| files.next().is_none());
+            storage.empty_volumes.extend(is_empty.then(|| name.clone()));
+            storage.volumes.insert(name);
         }
     }
-    let filter = format!("label={COMPOSE_PROJECT}={}", project.name);
-    let format = "{{.Label \"com.docker.compose.service\"}}\t{{.State}}\t{{.Mounts}}";
-    let listed = run(&["ps", "--all", "--no-trunc", "--filter", &filter, "--format", format])?;
-    for (service, rest) in listed.lines().filter_map(|line| line.split_once('\t')) {
-        storage.services.insert(service.to_owned());
-        if let Some((_, mounts)) = rest.split_once('\t').filter(|(state, _)| *state != "created") {
-            storage.started.insert(service.to_owned());
-            storage
-                .with_anonymous_volume
-                .extend(mounts.split(',').any(is_anonymous_volume).then(|| service.to_owned()));
+    for container in labelled_containers(&[&format!("{COMPOSE_PROJECT}={}", project.name)])? {
+        let service = container.service().to_owned();
+        if container.state != "created" {
+            let has_anonymous = container.mounts.iter().any(|it| is_anonymous_volume(&it.name));
+            storage.with_anonymous_volume.extend(has_anonymous.then(|| service.clone()));
+            storage.started.insert(service.clone());
         }
+        storage.services.insert(service);
     }
     Ok(storage)
 }

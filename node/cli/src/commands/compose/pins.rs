@@ -9,7 +9,7 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    compose::{HostRow, Pin, SetPins},
+    compose::{Pin, SetPins},
 };
 
 use super::{
@@ -19,11 +19,6 @@ use super::{
     plan::{Facts, Plan},
 };
 use crate::failure::Failure;
-
-/// Prints a line for each network of a container, without reading its environment.
-const ADDRESS_FORMAT: &str = "{{$service := index .Config.Labels \"com.docker.compose.service\"}}\
-    {{range $name, $on := .NetworkSettings.Networks}}\
-    {{println $service $name $on.IPAddress $on.GlobalIPv6Address}}{{end}}";
 
 /// The addresses of a project's containers, by service and network name. A stopped container has none.
 type Containers = BTreeMap<(String, String), BTreeSet<IpAddr>>;
@@ -47,12 +42,9 @@ impl<'a> PinUpdate<'a> {
         is_enabled: bool,
     ) -> Result<Self, Failure> {
         let containers = containers(&facts.project.name)?;
-        let before = facts.projects.own_pins().filter(|pin| {
-            pin.project == facts.project.name && facts.cluster.iter().any(|it| it.id == pin.network)
-        });
         let wanted =
             if is_enabled { wanted(facts, plan, services, &containers) } else { Vec::new() };
-        Ok(Self { facts, services, before: before.cloned().collect(), wanted, containers })
+        Ok(Self { facts, services, before: current(facts), wanted, containers })
     }
 
     /// Adds the new pins, and returns the addresses for the override file. A dry run omits the addresses that
@@ -80,6 +72,9 @@ impl<'a> PinUpdate<'a> {
 
     /// Releases the pins that the override file no longer asks for.
     pub(super) async fn commit(&self, client: &Client) -> Result<(), Failure> {
+        if self.before.iter().all(|it| find(&self.wanted, it).is_some()) {
+            return Ok(());
+        }
         self.set(client, self.wanted.clone()).await.map(drop)
     }
 
@@ -121,6 +116,19 @@ impl<'a> PinUpdate<'a> {
 pub(super) async fn release(client: &Client, project: &str) -> Result<(), Failure> {
     client.set_pins(&SetPins { project: project.to_owned(), ..SetPins::default() }).await?;
     Ok(())
+}
+
+/// The addresses that the override file has, if it is up to date.
+pub(super) fn current_addresses(facts: &Facts) -> Addresses {
+    addresses(facts, &current(facts))
+}
+
+/// This host's pins for the project, except those of removed networks.
+fn current(facts: &Facts) -> Vec<Pin> {
+    let own = facts.projects.own_pins().filter(|pin| {
+        pin.project == facts.project.name && facts.cluster.iter().any(|it| it.id == pin.network)
+    });
+    own.cloned().collect()
 }
 
 /// The pins of `services`, each with the addresses that its container has now.
@@ -187,26 +195,18 @@ fn addresses(facts: &Facts, pins: &[Pin]) -> Addresses {
 }
 
 fn find<'a>(pins: &'a [Pin], like: &Pin) -> Option<&'a Pin> {
-    pins.iter().find(|it| it.subject() == like.subject())
+    pins.iter().find(|it| it.service == like.service && it.network == like.network)
 }
 
 fn containers(project: &str) -> Result<Containers, Failure> {
-    let ids = docker::container_ids(project)?;
     let mut found = Containers::new();
-    if ids.is_empty() {
-        return Ok(found);
-    }
-    let inspect = ["container", "inspect", "--format", ADDRESS_FORMAT]
-        .into_iter()
-        .chain(ids.iter().map(String::as_str));
     // Docker lists the newest container first, so the oldest running replica keeps its addresses.
-    for line in docker::run(&inspect.collect::<Vec<_>>())?.lines() {
-        let mut words = line.split_whitespace();
-        let Some((service, network)) = words.next().zip(words.next()) else { continue };
-        let addresses: BTreeSet<_> = words.filter_map(|it| it.parse().ok()).collect();
-        let known = found.entry((service.to_owned(), network.to_owned())).or_default();
-        if !addresses.is_empty() {
-            *known = addresses;
+    for container in docker::containers(project)? {
+        for (network, addresses) in container.addresses() {
+            let known = found.entry((container.service().to_owned(), network.clone())).or_default();
+            if !addresses.is_empty() {
+                *known = addresses;
+            }
         }
     }
     Ok(found)

@@ -20,10 +20,11 @@ use netnode_api::{
 
 use super::{
     assignment, docker, held,
-    override_file::{self, Addresses, Owner},
+    override_file::{self, Owner},
     pins,
     plan::{Facts, OverrideFile, Plan},
     sources::{Content, Sources, Target, shown},
+    trial::Trial,
 };
 use crate::{args::compose::PlaceServices, failure::Failure};
 
@@ -43,14 +44,13 @@ pub(super) struct Pending {
 }
 
 /// Adds the hosts of the services and the obstacles to `plan`. `services` is the result of [`assignment::choose`].
-pub(super) async fn prepare(
-    client: &Client,
-    (facts, sources): (&Facts, &Sources<'_>),
+pub(super) fn prepare(
+    (facts, sources, trial): (&Facts, &Sources, Trial),
     (services, request): (Option<BTreeSet<String>>, Option<&PlaceServices>),
     plan: &mut Plan,
 ) -> Result<Option<Pending>, Failure> {
-    let (status, project) = (client.status().await?, &facts.project);
-    let owner = Owner { project: project.name.clone(), host: status.name, host_id: status.node };
+    let (project, host, host_id) = (&facts.project, facts.host.clone(), facts.host_id.clone());
+    let owner = Owner { project: project.name.clone(), host, host_id };
     let target = sources.target(&project.name);
     assignment::check_file(facts, &target, &owner, plan);
     plan.hosts = assignment::hosts(facts, services.as_ref(), &owner);
@@ -66,7 +66,7 @@ pub(super) async fn prepare(
         return Ok(None);
     }
     let Some(services) = services else { return Ok(None) };
-    assignment::check_version(&docker::compose_version()?).map_err(Failure::Failed)?;
+    let merged = trial.finish((facts, sources), &services, &owner)?;
     assignment::check_services(facts, &services, plan);
     plan.obstacles.extend(assignment::check_same_project(facts));
     if request.is_none() {
@@ -76,8 +76,7 @@ pub(super) async fn prepare(
     plan.obstacles.extend(assignment::renames::check_links(facts, sources)?);
     plan.warnings.extend(assignment::renames::orphans(facts, &services, &storage));
     if plan.obstacles.is_empty() {
-        let text = override_file::render(project, &services, &owner, &Addresses::new());
-        let (merged, _) = sources.read(Some(&text)).map_err(|why| {
+        let merged = merged.wait().map_err(|why| {
             Failure::Failed(format!(
                 "the project doesn't work with only these services, so nothing was changed: {why}"
             ))

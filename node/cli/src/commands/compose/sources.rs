@@ -38,12 +38,16 @@ const DEFAULT_TARGET: &str = "compose.override.yml";
 const TARGET_PREFIX: &str = "compose.netnode-";
 /// Only this many bytes of a file are read. A generated file that was longer would count as edited.
 const MAX_FILE_BYTES: u64 = 4 << 20;
+/// The variables that decide which Compose files are read.
+const SELECTING_VARIABLES: [&str; 4] =
+    ["COMPOSE_DISABLE_ENV_FILE", "COMPOSE_ENV_FILES", "COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
 /// Separates two values in one text. No path or separator contains it.
 const BETWEEN_VALUES: char = '\u{1f}';
 
 /// The Compose files of a project.
-pub(super) struct Sources<'a> {
-    options: &'a Files,
+#[derive(Clone)]
+pub(super) struct Sources {
+    options: Files,
     selection: Selection,
     /// The project's directory, with its symbolic links.
     directory: PathBuf,
@@ -56,7 +60,7 @@ pub(super) struct Sources<'a> {
 }
 
 /// How the user selects the files.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum Selection {
     Options,
     /// `COMPOSE_FILE`, with this separator.
@@ -100,8 +104,8 @@ impl Content {
     }
 }
 
-impl<'a> Sources<'a> {
-    pub(super) fn find(options: &'a Files) -> Result<Self, Failure> {
+impl Sources {
+    pub(super) fn find(options: &Files) -> Result<Self, Failure> {
         let mut directory = options.linked_directory();
         let (selection, listed): (_, Vec<PathBuf>) = if !options.file.is_empty() {
             (Selection::Options, options.file.iter().map(PathBuf::from).collect())
@@ -134,6 +138,7 @@ impl<'a> Sources<'a> {
         if selection == Selection::DefaultNames {
             inputs.truncate(2);
         }
+        let options = options.clone();
         Ok(Self { options, selection, directory, inputs, generated, ends_with_generated })
     }
 
@@ -165,17 +170,24 @@ impl<'a> Sources<'a> {
         self.inputs.iter().filter_map(version).collect()
     }
 
-    /// Reads the project with the services of all profiles, because other hosts may enable them. Also returns the
-    /// profiles that Compose can't read. `addition` is the text of a further override file.
-    pub(super) fn read(&self, addition: Option<&str>) -> Result<(Project, Vec<String>), Failure> {
-        let (mut project, unread) = self.read_profiles(addition)?;
-        if addition.is_none() {
-            docker::describe_external_volumes(&mut project);
-        }
+    /// The text of the override file that Compose reads.
+    pub(super) fn override_text(&self) -> Option<String> {
+        Some(Content::of(self.generated.first()?).generated()?.text.clone())
+    }
+
+    /// Like [`Self::read_profiles`], and adds what only Docker knows about the external volumes.
+    pub(super) fn read(&self) -> Result<(Project, Vec<String>), Failure> {
+        let (mut project, unread) = self.read_profiles(None)?;
+        docker::describe_external_volumes(&mut project);
         Ok((project, unread))
     }
 
-    fn read_profiles(&self, addition: Option<&str>) -> Result<(Project, Vec<String>), Failure> {
+    /// Reads the project with the services of all profiles, because other hosts may enable them. Also returns the
+    /// profiles that Compose can't read. `addition` is the text of a further override file.
+    pub(super) fn read_profiles(
+        &self,
+        addition: Option<&str>,
+    ) -> Result<(Project, Vec<String>), Failure> {
         let config = |profile: &[&str], checks: &[&str]| {
             self.compose(&[profile, &["config", "--format", "json"], checks].concat(), addition)
         };
@@ -299,21 +311,46 @@ fn default_files(start: &Path) -> Vec<PathBuf> {
 
 /// The value of `COMPOSE_FILE` and its separator, from the environment or an environment file.
 fn file_variable(options: &Files) -> Result<Option<(String, String)>, Failure> {
-    // Starting Compose takes longer than most commands, so it is asked only if something mentions the variable.
+    // Starting Compose takes longer than most commands, so it is asked only if the value isn't evident.
     let defaults = [PathBuf::from(".env"), options.linked_directory().join(".env")];
-    let mut files =
-        options.env_file.iter().map(PathBuf::from).chain(defaults).filter(|it| it.exists());
-    let is_silent =
-        |it: &Path| it.is_file() && fs::read_to_string(it).is_ok_and(|it| !it.contains("COMPOSE_"));
-    if ["COMPOSE_FILE", "COMPOSE_ENV_FILES"].iter().all(|it| env::var_os(it).is_none())
-        && files.all(|it| is_silent(&it))
-    {
-        return Ok(None);
+    let files = options.env_file.iter().map(PathBuf::from).chain(defaults).filter(|it| it.exists());
+    // Reading a pipe would take its content from Compose.
+    let texts: Option<Vec<_>> =
+        files.map(|it| it.is_file().then(|| fs::read_to_string(it).ok()).flatten()).collect();
+    let is_unset = |name: &str| env::var_os(name).is_none();
+    if let Some(texts) = texts.filter(|_| SELECTING_VARIABLES.into_iter().all(is_unset)) {
+        if !texts.iter().any(|text| SELECTING_VARIABLES.iter().any(|it| text.contains(it))) {
+            return Ok(None);
+        }
+        let has_one_file = options.env_file.is_empty() && options.project_directory.is_none();
+        if let Some(files) =
+            texts.first().filter(|_| has_one_file).and_then(|it| plain_file_list(it))
+        {
+            return Ok(Some((files.to_owned(), ":".to_owned())));
+        }
     }
     let both = format!("${{COMPOSE_FILE:-}}{BETWEEN_VALUES}${{COMPOSE_PATH_SEPARATOR:-:}}");
     let both = interpolate(options, &both)?;
     let values = both.split_once(BETWEEN_VALUES).filter(|it| !it.0.is_empty());
     Ok(values.map(|(files, separator)| (files.to_owned(), separator.to_owned())))
+}
+
+/// The value of `COMPOSE_FILE` in an environment file, if it has the form that `place` suggests, and if no other line
+/// can change its meaning.
+pub(super) fn plain_file_list(text: &str) -> Option<&str> {
+    // A value that spans lines could contain the assignment.
+    let is_whole = |line: &str| {
+        let value = line.split_once('=').map_or(line, |it| it.1);
+        let unquoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+        !unquoted('"').or_else(|| unquoted('\'')).unwrap_or(line).contains(['"', '\'', '\\'])
+    };
+    let lines = text.lines().filter(|it| !it.starts_with('#'));
+    let mut named =
+        lines.clone().filter(|line| SELECTING_VARIABLES.iter().any(|it| line.contains(it)));
+    let list = named.next()?.strip_prefix("COMPOSE_FILE=")?;
+    let is_plain = list.chars().all(|it| it.is_ascii_alphanumeric() || "-_./:".contains(it));
+    (is_plain && !list.is_empty() && named.next().is_none() && lines.into_iter().all(is_whole))
+        .then_some(list)
 }
 
 /// Replaces the variables in `text` with their values in the project. Only Compose knows exactly how it reads `.env`.

@@ -63,7 +63,7 @@ pub(super) fn check_moved_file(
 /// through another symbolic link. `sudo` causes that too, because it hides the link from Compose.
 pub(in crate::commands::compose) fn check_links(
     facts: &Facts,
-    sources: &Sources<'_>,
+    sources: &Sources,
 ) -> Result<Option<String>, Failure> {
     let name = &facts.project.name;
     let directory = sources.naming_directory().filter(|it| default_name(it) == *name);

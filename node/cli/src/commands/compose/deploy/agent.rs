@@ -31,13 +31,15 @@ use serde::Serialize;
 
 pub(in crate::commands::compose) use self::moves::carriers::create as create_carriers;
 use self::{checkout::Checkout, moves::Mover, output::Lines, services::Services};
-use super::messages::{AS_ROOT, Execution, Greeting, PROTOCOL, Reply, Request};
+use super::{
+    super::engine,
+    messages::{AS_ROOT, Execution, Greeting, PROTOCOL, Reply, Request},
+};
 use crate::{Io, failure::Failure};
 
 const SILENCE_TIMEOUT_S: u32 = 30;
 /// The part of a large request that must arrive within that time.
 const CHUNK_BYTES: u64 = 16 << 10;
-const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
 pub(in crate::commands::compose) async fn run(
     argument: Option<&str>,
@@ -48,7 +50,7 @@ pub(in crate::commands::compose) async fn run(
     let is_denied = matches!(&status, Err(ClientError::Unreachable { source, .. })
         if source.kind() == io::ErrorKind::PermissionDenied);
     let lacks_docker = env::var_os("DOCKER_HOST").is_none()
-        && access(DOCKER_SOCKET, AccessFlags::W_OK) == Err(Errno::EACCES);
+        && access(engine::DEFAULT_SOCKET, AccessFlags::W_OK) == Err(Errno::EACCES);
     if (is_denied || lacks_docker || argument == Some(AS_ROOT)) && !Uid::effective().is_root() {
         return Err(become_root(argument));
     }

@@ -49,7 +49,8 @@ pub(in crate::commands::compose) struct Cluster {
 
 impl Cluster {
     pub(in crate::commands::compose) async fn read(client: &Client) -> Result<Self, Failure> {
-        Ok(Self { projects: client.projects().await?, members: client.members().await? })
+        let (projects, members) = tokio::try_join!(client.projects(), client.members())?;
+        Ok(Self { projects, members })
     }
 
     /// This host, followed by the other hosts on which `project` is placed.
@@ -113,13 +114,6 @@ impl Cluster {
         }
     }
 
-    /// The name of the project that is placed in `directory` on this host, if there is exactly one.
-    pub(in crate::commands::compose) fn project_in(&self, directory: &Path) -> Option<&str> {
-        let own = self.projects.placements.iter().filter(|it| it.is_self).map(|it| &it.record);
-        let mut here = own.filter(|it| Path::new(&it.file).parent() == Some(directory));
-        here.next().filter(|_| here.next().is_none()).map(|it| it.project.as_str())
-    }
-
     pub(super) fn host(&self, project: &str, id: &str, name: &str) -> Host {
         let member = self.members.iter().find(|it| it.id == id);
         let running =
@@ -139,4 +133,14 @@ impl Cluster {
             is_placed: placement.is_some(),
         }
     }
+}
+
+/// The name of the project that is placed in `directory` on this host, if there is exactly one.
+pub(in crate::commands::compose) fn project_in<'a>(
+    projects: &'a Projects,
+    directory: &Path,
+) -> Option<&'a str> {
+    let own = projects.placements.iter().filter(|it| it.is_self).map(|it| &it.record);
+    let mut here = own.filter(|it| Path::new(&it.file).parent() == Some(directory));
+    here.next().filter(|_| here.next().is_none()).map(|it| it.project.as_str())
 }

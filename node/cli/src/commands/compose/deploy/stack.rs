@@ -35,8 +35,8 @@ pub(super) struct Stack {
 }
 
 impl Stack {
-    pub(super) fn read(options: &Files, sources: &Sources<'_>) -> Result<Self, Failure> {
-        let (mut project, unread) = sources.read(None)?;
+    pub(super) fn read(options: &Files, sources: &Sources) -> Result<Self, Failure> {
+        let (mut project, unread) = sources.read()?;
         if let Some(profile) = unread.first() {
             return Err(Failure::Failed(format!(
                 "Compose can't read profile {profile}, so it is unknown which paths its services write to. Nothing was \

@@ -15,7 +15,7 @@ use super::{
         sources::Sources,
     },
     digest,
-    hosts::{Cluster, Host},
+    hosts::{Cluster, Host, project_in},
     links::Links,
     messages::{Goal, Outcome, Preparation, Reply, Report, Request, Task, Update},
     order::{Order, Phase},
@@ -39,7 +39,8 @@ pub(in crate::commands::compose) fn run(
     let mut links = Links::new(client.socket());
     // SSH connects while Compose reads the files.
     let likely = options.files.project_name.as_deref();
-    let likely = likely.or_else(|| cluster.project_in(options.files.directory().as_ref()));
+    let likely =
+        likely.or_else(|| project_in(&cluster.projects, options.files.directory().as_ref()));
     for host in likely.and_then(|it| cluster.hosts_of(it).ok()).unwrap_or_default() {
         links.dial(&host);
     }

@@ -5,6 +5,7 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
+    thread,
 };
 
 use super::super::{docker::stdout_of, sources};
@@ -75,8 +76,12 @@ pub(super) fn check_shell<'a>(
             }
             stdout_of("compose config", command.args(config).output()).ok()
         };
-        let with_all = without(&[]);
-        if without(&named) != with_all {
+        let (with_all, with_none) = thread::scope(|scope| {
+            let with_all = scope.spawn(|| without(&[]));
+            let with_none = without(&named);
+            (with_all.join().ok().flatten(), with_none)
+        });
+        if with_none != with_all {
             decisive = named;
             let single = decisive.chunks(1).find(|it| without(it) != with_all).map(<[_]>::to_vec);
             decisive = single.unwrap_or(decisive);

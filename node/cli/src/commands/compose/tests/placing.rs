@@ -14,7 +14,7 @@ use crate::{
         override_file::{Addresses, Generated, Owner, render},
         place::{Removal, other_file},
         plan::{Facts, Plan},
-        sources::{Content, Sources, Target},
+        sources::{Content, Sources, Target, plain_file_list},
     },
 };
 
@@ -437,4 +437,23 @@ fn an_unreadable_profile_is_refused_only_if_it_may_have_a_placed_service() {
         assignment::check_profiles(&shop(&[("a", placed), ("b", "web")]), is_unread).is_some()
     };
     assert!(refuses("db gpu", true) && !refuses("db gpu", false) && !refuses("db", true));
+}
+
+#[test]
+fn only_a_plain_list_of_files_is_read_without_compose() {
+    let line = "COMPOSE_FILE=compose.yml:compose.netnode-shop.yml";
+    let text = format!("# It's COMPOSE_FILE.\nA='b c'\nD=\"e\"\n\n{line}\nCOMPOSE_PROFILES=x\n");
+    assert_eq!(plain_file_list(&text), Some("compose.yml:compose.netnode-shop.yml"));
+    for text in [
+        format!("A=\"\n{line}\n\""),
+        format!("A='b\\'\n{line}\nc='d'"),
+        format!("{line}\n{line}"),
+        format!("{line}\nCOMPOSE_PATH_SEPARATOR=,"),
+        format!("{line}:$MORE"),
+        format!("{line} # old"),
+        format!("OLD_{line}"),
+        "COMPOSE_FILE=".to_owned(),
+    ] {
+        assert_eq!(plain_file_list(&text), None, "{text}");
+    }
 }

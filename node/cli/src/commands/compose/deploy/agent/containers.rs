@@ -11,13 +11,13 @@ use netnode_lifecycle::docker::or_default;
 use serde::{Deserialize, Serialize};
 
 use super::super::{
-    super::docker,
+    super::docker::{self, Object},
     digest,
     messages::{Goal, Outcome},
 };
+pub(super) use crate::commands::compose::docker::SERVICE_LABEL;
 use crate::failure::Failure;
 
-pub(super) const SERVICE_LABEL: &str = "com.docker.compose.service";
 pub(super) const NUMBER_LABEL: &str = "com.docker.compose.container-number";
 /// The exit code after `SIGKILL`.
 const KILLED: i64 = 137;
@@ -251,9 +251,8 @@ pub(super) fn of_project(project: &str) -> Result<Containers, Failure> {
 
 /// Omits the containers that have been removed meanwhile.
 pub(super) fn inspect<'a>(ids: impl Iterator<Item = &'a String>) -> Result<Containers, Failure> {
-    let (mut found, mut all) = (docker::inspect::<Container>("container", ids)?, Containers::new());
-    found.sort_by(|left, right| left.id.cmp(&right.id));
-    for container in found {
+    let mut all = Containers::new();
+    for container in docker::inspect::<Container>(Object::Container, ids)?.into_values() {
         if let Some(service) = container.config.labels.get(SERVICE_LABEL) {
             all.entry(service.clone()).or_default().push(container);
         }
@@ -270,13 +269,5 @@ pub(super) fn images(names: &BTreeSet<&String>) -> Result<BTreeMap<String, Strin
 pub(super) fn inspect_images(
     names: &BTreeSet<&String>,
 ) -> Result<BTreeMap<String, Image>, Failure> {
-    let names = Vec::from_iter(names.iter().copied());
-    let found: Vec<Image> = docker::inspect("image", names.iter().copied())?;
-    if found.len() == names.len() || found.is_empty() {
-        return Ok(names.into_iter().cloned().zip(found).collect());
-    }
-    // The output doesn't say which ones are missing.
-    let (first, second) = names.split_at(names.len() / 2);
-    let half = |it: &[&String]| inspect_images(&it.iter().copied().collect());
-    Ok(half(first)?.into_iter().chain(half(second)?).collect())
+    docker::inspect(Object::Image, names.iter().copied())
 }

@@ -8,14 +8,18 @@ use std::{
 
 use netnode_api::{
     client::Client,
-    compose::{PlacedService, Placement, Projects},
+    compose::{HostRow, PlacedService, Placement, ProjectActivity, Projects},
+    rows::{Lifetime, RowQuery},
 };
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use super::{
     super::{
-        super::{assignment::words, docker},
+        super::{
+            assignment::words,
+            docker::{self, Background},
+        },
         digest,
         messages::Preparation,
     },
@@ -25,11 +29,10 @@ use super::{
     output::Lines,
     services::Services,
 };
-use crate::failure::Failure;
+use crate::{commands::CLUSTER_SCOPE, failure::Failure};
 
 /// How long to wait for the daemon to publish the new states. A container may have changed its state again.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(1500);
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `netdbctl compose`, unless its inputs and results are as they were, and reads the project and its containers.
 pub(super) async fn prepare(
@@ -42,7 +45,7 @@ pub(super) async fn prepare(
     let own = projects.own_placement(project).cloned().unwrap_or_default();
     let pending_revision =
         copy.state.revision.clone().filter(|it| Some(it) != own.revision.as_ref());
-    let version = pending_revision.is_some().then(|| thread::spawn(docker::compose_version));
+    let version = pending_revision.is_some().then(|| Background::start(docker::compose_version));
     if pending_revision != own.pending_revision && !own.project.is_empty() {
         client.store(host_id, &Placement { pending_revision, ..own.clone() }).await?;
     }
@@ -58,7 +61,7 @@ pub(super) async fn prepare(
             let images = all.values().flatten().map(|it| &it.config.image).collect();
             Ok((containers::images(&images)?, all))
         });
-        (config.and_then(|it| it.join().ok()?.ok()), found)
+        (config.and_then(|it| it.join().ok()), found)
     });
     let (images, containers) = found?;
     let has_moved = copy.follow(&containers);
@@ -73,7 +76,9 @@ pub(super) async fn prepare(
     let orphans =
         containers.keys().filter(|it| runs(it) && !own.services.contains(*it) && !removes_orphans);
     let orphans: BTreeSet<_> = orphans.cloned().collect();
-    let config = if let Some(config) = config.filter(|it| !has_moved && has_networks(it)) {
+    // If its inputs and results are as they were, `netdbctl compose` can't repair a project that Compose refuses.
+    let config = config.filter(|_| !has_moved).transpose()?;
+    let config = if let Some(config) = config.filter(has_networks) {
         if !orphans.is_empty() {
             let orphans = words(&orphans);
             lines(format!(
@@ -127,9 +132,16 @@ pub(super) async fn finish(
             && services.running_after_start(&it.service).is_some_and(|count| count != it.running)
     };
     let mut projects = client.projects().await?;
-    while projects.placed_services().services.iter().any(is_late) && Instant::now() < deadline {
-        sleep(PUBLISH_INTERVAL).await;
-        projects = client.projects().await?;
+    let is_behind = |projects: &Projects| projects.placed_services().services.iter().any(is_late);
+    // A watch starts with the row as it is, so it misses no change.
+    if is_behind(&projects)
+        && let Ok(mut changes) = client.watch(&activity_row(project, host_id)).await
+    {
+        while is_behind(&projects)
+            && let Ok(Ok(Some(_))) = timeout_at(deadline, changes.next()).await
+        {
+            projects = client.projects().await?;
+        }
     }
     let Some(before) = projects.own_placement(project) else { return Ok(()) };
     copy.state.started.retain(|name, _| before.services.contains(name));
@@ -152,4 +164,15 @@ pub(super) async fn finish(
         client.store(host_id, &row).await?;
     }
     Ok(())
+}
+
+/// Selects the row in which a host publishes the states of a project's services.
+fn activity_row(project: &str, host_id: &str) -> RowQuery {
+    RowQuery {
+        network: Some(CLUSTER_SCOPE.to_owned()),
+        table: Some(ProjectActivity::TABLE.to_owned()),
+        lifetime: Some(Lifetime::Cluster),
+        prefix: Some(format!("{project}/{host_id}")),
+        ..RowQuery::default()
+    }
 }

@@ -7,7 +7,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     process::Command,
-    thread::JoinHandle,
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use super::{
     super::{
         super::{
             assignment::version_of,
-            docker::{self, compose_version},
+            docker::{self, Background, compose_version},
             now_us,
         },
         messages::{Outcome, Preparation, Report},
@@ -51,7 +50,7 @@ pub(super) struct Services {
     /// The IDs that the names of the containers' images had at the start.
     images: BTreeMap<String, String>,
     /// The output of [`compose_version`], if it was requested in advance.
-    pub(super) version: Option<JoinHandle<Result<String, Failure>>>,
+    pub(super) version: Option<Background<String>>,
     has_stable_hash: Option<bool>,
     /// The services that this command has brought up to date, each with whether that has started a container.
     handled: BTreeMap<String, bool>,
@@ -237,8 +236,8 @@ impl Services {
     ) -> Result<Failures<'a>, Failure> {
         names.retain(|it| !self.is_current(it, copy));
         if !names.is_empty() && self.has_stable_hash.is_none() {
-            let asked = self.version.take().and_then(|it| it.join().ok());
-            let version = version_of(&asked.unwrap_or_else(compose_version)?);
+            let version =
+                version_of(&self.version.take().map_or_else(compose_version, Background::wait)?);
             self.has_stable_hash = Some(version.is_none_or(|it| it >= FIRST_WITH_STABLE_HASH));
         }
         let mut failed: Failures<'_> =

@@ -124,7 +124,8 @@ impl Stores {
         let listed = docker::run(&["ps", "--all", "--quiet", "--no-trunc"])?;
         let ids = listed.lines().filter(|id| own.iter().all(|it| it.id != *id));
         let ids: Vec<_> = ids.map(String::from).collect();
-        let (others, mut users) = (docker::inspect::<Container>("container", &ids)?, Vec::new());
+        let others = docker::inspect::<Container>(docker::Object::Container, &ids)?;
+        let (others, mut users) = (Vec::from_iter(others.into_values()), Vec::new());
         let volumes = docker::volumes(
             others.iter().flat_map(|it| &it.mounts).filter_map(|it| it.name.as_ref()),
         )?;
