@@ -158,7 +158,7 @@ async fn update(
     };
     let request = request.map(|it| assignment::with_earlier_options(&facts, it));
     let request = request.as_ref();
-    let services = assignment::choose(&facts, request)?;
+    let services = assignment::choose(&facts.project, facts.placed_services(), request)?;
     move_guards::check_placement(&facts.projects, &facts.project.name, services.as_ref())?;
     facts.place_command =
         services.as_ref().map(|it| assignment::command(&facts.project, it, request));

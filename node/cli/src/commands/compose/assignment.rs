@@ -19,13 +19,13 @@ use crate::{args::compose::PlaceServices, failure::Failure};
 /// The first release that was tested with `!reset` on a service and `!override` on its dependencies.
 const OLDEST_COMPOSE: (u32, u32) = (2, 26);
 
-/// The services that this host runs after the command, or `None` if the project isn't placed here. Without names,
-/// `place` starts from the current services.
+/// The services that a host runs after the command, or `None` if the project isn't placed there. Without names,
+/// `place` starts from the `current` services.
 pub(super) fn choose(
-    facts: &Facts,
+    project: &Project,
+    current: Option<&BTreeSet<String>>,
     request: Option<&PlaceServices>,
 ) -> Result<Option<BTreeSet<String>>, Failure> {
-    let (project, current) = (&facts.project, facts.placed_services());
     let Some(PlaceServices { services, drop, .. }) = request else { return Ok(current.cloned()) };
     let is_known = |name: &&String| project.services.contains_key(*name);
     let all = words(project.services.keys());
@@ -39,7 +39,7 @@ pub(super) fn choose(
     // Without a placement, all services start here.
     let everything = project.services.keys().cloned().collect();
     let current = current.or((!drop.is_empty()).then_some(&everything)).ok_or_else(|| {
-        Failure::Usage(format!("name the services that run on this host. The project has: {all}"))
+        Failure::Usage(format!("name the services that run on the host. The project has: {all}"))
     })?;
     Ok(Some(current.iter().filter(|it| is_known(it) && !drop.contains(it)).cloned().collect()))
 }

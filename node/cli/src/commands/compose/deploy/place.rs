@@ -6,7 +6,7 @@ use netnode_api::client::Client;
 
 use super::{
     super::{
-        assignment::{check_names, renames::default_name},
+        assignment::{choose, renames::default_name},
         sources::Sources,
     },
     hosts::{Cluster, Host},
@@ -31,8 +31,10 @@ pub(in crate::commands::compose) fn run(
     let (mut links, mut unreachable) = (Links::new(client.socket()), Unreachable::new());
     links.dial(&cluster.find("", name)?);
     let stack = Stack::read(&options.files, &Sources::find(&options.files)?)?;
-    check_names(&stack.project, request.services.iter().chain(&request.drop))?;
-    let host = with_request(cluster.find(&stack.project.name, name)?, request, &stack)?;
+    let mut host = cluster.find(&stack.project.name, name)?;
+    let current = host.is_placed.then_some(&host.services);
+    host.services = choose(&stack.project, current, Some(request))?.unwrap_or_default();
+    let host = with_directory(host, request.directory.as_deref(), &stack)?;
     let id = host.id.clone();
     let hosts: Vec<_> = cluster.own(&stack.project.name).into_iter().chain([host]).collect();
     let (mut updates, _) =
@@ -59,19 +61,6 @@ pub(in crate::commands::compose) fn run(
             .try_for_each(|it| writeln!(io.out, "{}", text::escape_controls(it)))?),
         reply => Err(Failure::Failed(reply.map_or_default(|it| links.failure(&id, it.1)))),
     }
-}
-
-/// The host as it will be after the command.
-fn with_request(mut host: Host, request: &PlaceServices, stack: &Stack) -> Result<Host, Failure> {
-    if !request.services.is_empty() {
-        host.services = request.services.iter().cloned().collect();
-    } else if !host.is_placed && request.drop.is_empty() {
-        return Err(Failure::Usage(format!("name the services that run on host {}", host.name)));
-    } else if !host.is_placed {
-        host.services = stack.project.services.keys().cloned().collect();
-    }
-    host.services.retain(|it| !request.drop.contains(it));
-    with_directory(host, request.directory.as_deref(), stack)
 }
 
 /// The host with the value of `--directory`.

@@ -17,10 +17,7 @@ use super::{
     tell,
     versions::Kind,
 };
-use crate::{Io, failure::Failure, text};
-
-/// The most names of sent files that a line of progress has.
-const MAX_NAMED_FILES: usize = 5;
+use crate::{Io, failure::Failure};
 
 /// The hosts that a command can't use, with the reasons, by ID.
 pub(super) type Unreachable = BTreeMap<String, String>;
@@ -125,12 +122,7 @@ pub(super) fn summary(update: &Update) -> Option<String> {
         Action::Put { stamp, .. } => stamp.kind != Kind::Directory,
         Action::SetAside => true,
     });
-    let mut names: Vec<_> = files.map(|it| it.0.display().to_string()).collect();
-    if names.len() > MAX_NAMED_FILES {
-        let rest = names.drain(MAX_NAMED_FILES - 1..).count();
-        names.push(format!("and {}", text::counted(rest, "other file")));
-    }
-    (!names.is_empty()).then(|| names.join(", "))
+    shipment::listed(&Vec::from_iter(files.map(|it| it.0)))
 }
 
 /// Applies the updates of these hosts.

@@ -23,7 +23,7 @@ use super::{
 /// The permission of other users to read a file, and to enter a directory.
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_ENTER: u32 = 0o001;
-/// The most conflicting files that a refusal names.
+/// The most files that a message names.
 const MAX_NAMED_FILES: usize = 10;
 
 #[derive(Debug, Default)]
@@ -364,7 +364,8 @@ fn is_needed(item: &Item, host: &Host) -> bool {
     item.is_read_by_compose || !item.users.is_disjoint(&host.services)
 }
 
-fn listed(paths: &[&PathBuf]) -> Option<String> {
+/// Names these files, if there are any.
+pub(super) fn listed(paths: &[&PathBuf]) -> Option<String> {
     let names: Vec<_> =
         paths.iter().take(MAX_NAMED_FILES).map(|it| it.display().to_string()).collect();
     let rest = paths.len() - names.len();

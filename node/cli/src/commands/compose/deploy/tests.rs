@@ -15,6 +15,7 @@ use super::{
     hosts::Host,
     messages::{Action, Directory, Inventory, Outcome},
     order::{Order, Phase},
+    place::with_directory,
     references::References,
     shipment::Shipment,
     stack::Stack,
@@ -270,4 +271,12 @@ fn a_failure_or_a_lost_host_blocks_only_the_services_that_require_it() {
     lost.lose("b");
     lost.record("cache", "a", &Outcome::Unchanged);
     assert_eq!(names(&lost.take_ready("a")), ["app", "db"]);
+}
+
+#[test]
+fn another_directory_must_give_the_project_the_same_name() {
+    let stack = stack("/srv/Sh.op".as_ref(), &[]);
+    let accepts = |wanted| with_directory(Host::default(), Some(wanted), &stack).is_ok();
+    assert!(accepts("/opt/shop") && accepts("/opt/Sh.op"));
+    assert!(!accepts("/opt/other") && !accepts("shop"));
 }

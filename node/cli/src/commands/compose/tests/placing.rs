@@ -148,7 +148,8 @@ fn an_edit_is_detected_but_other_line_endings_and_a_byte_order_mark_are_not_an_e
 #[test]
 fn named_services_replace_the_placement_and_drop_alone_shortens_it() {
     let choose = |placed, services, drop| {
-        assignment::choose(&shop(placed), Some(&request(services, drop)))
+        let facts = shop(placed);
+        assignment::choose(&facts.project, facts.placed_services(), Some(&request(services, drop)))
             .map_err(|it| it.to_string())
     };
     let placed = &[("a", "files"), ("b", "cache removed web")][..];
@@ -158,7 +159,7 @@ fn named_services_replace_the_placement_and_drop_alone_shortens_it() {
     assert!(choose(placed, "db", "db").unwrap_err().contains("both"));
     assert!(choose(&placed[..1], "", "").unwrap_err().contains("name the services"));
     assert_eq!(choose(&placed[..1], "", "db backup"), Ok(Some(names("cache files web"))));
-    assert_eq!(assignment::choose(&shop(&placed[..1]), None).unwrap(), None);
+    assert_eq!(assignment::choose(&shop(&[]).project, None, None).unwrap(), None);
 }
 
 #[test]
