@@ -216,3 +216,28 @@ async fn an_unfinished_move_never_starts_a_service_on_deleted_or_other_data() {
     run(a, &there).await;
     assert_eq!(run(b, ROWS).await, rows);
 }
+
+/// `db` crashes a moment after its start if its host lacks the file `/srv/licence/key`.
+const CRASHING_FILE: &str = r#"services:
+  db:
+    image: bb
+    stop_signal: KILL
+    restart: always
+    command: sh -c 'sleep 3; test -e /licence/key && exec sleep 3600'
+    volumes: ["data:/data", "/srv/licence:/licence:ro"]
+volumes: { data: {} }
+"#;
+
+#[tokio::test]
+async fn a_move_fails_if_the_service_crashes_on_the_target() {
+    let test = "a_move_fails_if_the_service_crashes_on_the_target";
+    let Some(engines) = lab::start(test).await else { return };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    save([a, a], "shop/compose.yml", CRASHING_FILE);
+    b.shell("mkdir /srv/licence && touch /srv/licence/other").await.unwrap();
+    run(a, "mkdir ../licence && touch ../licence/key").await;
+    run(a, "netdbctl compose place db && docker compose up -d").await;
+    refused(a, &format!("{MOVE} db b"), &["on host b, container shop-db-1 failed: it exited"])
+        .await;
+    run(a, &format!("{MOVE} db a")).await;
+}

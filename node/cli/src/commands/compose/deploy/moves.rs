@@ -287,8 +287,8 @@ fn start(
     }
     let Launch { failure, illness, services } = session.ask(side, Step::Start, io)?;
     summary.stopped_ms = session.stopped.map(|it| it.elapsed().as_millis());
-    summary.illness =
-        illness.map(|why| format!("on host {}, {why}. See `netdbctl compose logs`", host.name));
+    let located = |why| format!("on host {}, {why}. See `netdbctl compose logs`", host.name);
+    summary.illness = illness.map(located);
     if let Some(why) = failure {
         return Ok(Some(format!("the start on host {} failed: {why}", host.name)));
     }
@@ -299,6 +299,10 @@ fn start(
                 "warning: host {name} has not learned the new addresses yet. Run `netdbctl doctor` there"
             ),
         );
+    }
+    // After a cancellation, the services run where they have run before.
+    if side == Side::Target && summary.illness.is_none() {
+        summary.illness = session.ask::<Option<String>>(side, Step::Watch, io)?.map(located);
     }
     Ok(None)
 }

@@ -112,6 +112,7 @@ impl Mover {
             Step::Carry => to_value(lifecycle::carry(&site, record()?, &stores()?)?),
             Step::Restore => to_value(lifecycle::restore(&site, record()?)?),
             Step::Start => to_value(lifecycle::start(&site, record()?, lines).await?),
+            Step::Watch => to_value(lifecycle::watch(&site, record()?).await?),
             Step::AwaitNames { host_id, services } => {
                 to_value(lifecycle::await_names(client, &host_id, &services).await?)
             }

@@ -58,6 +58,8 @@ pub(crate) enum Step {
     Restore,
     /// Starts the services that were running, and returns a [`Launch`].
     Start,
+    /// Returns why a started container without a health check hasn't kept running, if so.
+    Watch,
     /// Returns whether these netnode services have come to lead to the host with this ID.
     AwaitNames {
         host_id: String,

@@ -28,7 +28,7 @@ use crate::{
             messages::{Goal, Outcome},
             moves::steps::{Launch, Remains},
         },
-        docker,
+        docker, now_us,
     },
     failure::Failure,
 };
@@ -38,6 +38,8 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a host may take to publish or learn the names of a running container.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a container without a health check must run to count as started, as in an update of a Swarm service.
+const PROBATION_US: i64 = 5_000_000;
 
 /// The last start of each container, by ID.
 pub(super) type Starts = BTreeMap<String, String>;
@@ -234,6 +236,38 @@ async fn await_backends(
             });
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// See [`Step::Watch`](super::Step::Watch).
+pub(super) async fn watch(site: &Site<'_>, record: &Move) -> Result<Option<String>, Failure> {
+    let projects = site.client.projects().await?;
+    let jobs = projects.own_placement(site.project).map_or_default(|it| it.jobs.clone());
+    let servers = &record.running - &jobs;
+    let mut watched = site.containers(record)?;
+    watched.retain(|it| {
+        !it.has_health_check() && service_of(it).is_some_and(|it| servers.contains(it))
+    });
+    let Some(started_us) = watched.iter().filter_map(Container::started_us).max() else {
+        return Ok(None);
+    };
+    let left_us = (started_us + PROBATION_US - now_us()).clamp(0, PROBATION_US);
+    let (first, deadline) =
+        (starts(&watched), Instant::now() + Duration::from_micros(left_us.unsigned_abs()));
+    loop {
+        let mut found = containers::inspect(first.keys())?.into_values().flatten();
+        let illness = found.find_map(|it| {
+            let why = match it.outcome(Goal::Healthy) {
+                Some(Outcome::Failed(why)) if !it.is_running() => why,
+                _ if first.get(&it.id) == Some(&it.state.started_at) => return None,
+                _ => "it exited, and was restarted".to_owned(),
+            };
+            Some(format!("container {} failed: {why}", it.name()))
+        });
+        if illness.is_some() || Instant::now() >= deadline {
+            return Ok(illness);
+        }
+        sleep(HEALTH_INTERVAL).await;
     }
 }
 
