@@ -241,3 +241,38 @@ async fn a_move_fails_if_the_service_crashes_on_the_target() {
         .await;
     run(a, &format!("{MOVE} db a")).await;
 }
+
+#[tokio::test]
+async fn a_move_starts_the_service_that_an_interrupted_cancellation_has_left_stopped() {
+    let test = "a_move_starts_the_service_that_an_interrupted_cancellation_has_left_stopped";
+    let Some(engines) = lab::start(test).await else { return };
+    let [a, b] = &engines.machines[..] else { panic!("two hosts") };
+    save([a, a], "shop/compose.yml", SAVING_FILE);
+    run(a, "netdbctl compose place db && docker compose up -d --scale db=2").await;
+    run(a, "docker compose exec db sh -c 'echo 1 >/data/row'").await;
+    let rows = run(a, ROWS).await;
+    interrupt_cancellation(a, b, ["a", "b"]).await;
+    run(a, &format!("{MOVE} db b")).await;
+    assert_eq!(run(b, ROWS).await, rows);
+
+    // A service that the user has stopped since then stays stopped.
+    run(a, "docker volume ls -q | grep -F .moved- | xargs docker volume rm").await;
+    interrupt_cancellation(b, a, ["b", "a"]).await;
+    run(b, "docker compose up -d && docker compose stop").await;
+    assert!(run(b, &format!("{MOVE} db a")).await.contains("stays stopped"));
+    assert_eq!(starts(a).await, "");
+}
+
+/// Lets a move fail just before its commit, and kills the agent of its cancellation just before the start.
+async fn interrupt_cancellation(source: &Machine, target: &Machine, [back, there]: [&str; 2]) {
+    target.shell(&failing("create*")).await.unwrap();
+    refused(source, &format!("{MOVE} db {there}"), &["To cancel"]).await;
+    target.shell(&failing("none")).await.unwrap();
+    source
+        .shell(&failing("*--no-recreate*").replace("exit 1", "kill -9 $PPID; exit 1"))
+        .await
+        .unwrap();
+    let cancel = format!("PATH=/usr/local/bin:$PATH {MOVE} db {back}");
+    refused(source, &cancel, &["starting db", "lost the connection"]).await;
+    source.shell(&failing("none")).await.unwrap();
+}

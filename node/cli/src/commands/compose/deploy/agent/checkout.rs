@@ -59,6 +59,8 @@ pub(super) struct State {
     pub(super) started: BTreeMap<String, Started>,
     /// When a deployment has last restarted each service.
     pub(super) restarted_us: BTreeMap<String, i64>,
+    /// When the unfinished move has last stopped its services.
+    pub(super) move_stopped_us: Option<i64>,
 }
 
 /// A service as Compose has last left it.

@@ -9,7 +9,7 @@ mod survey;
 mod vacancy;
 mod volumes;
 
-use std::{io::BufRead, path::Path, process::Command};
+use std::{io::BufRead, mem, path::Path, process::Command};
 
 use netnode_api::{
     client::Client,
@@ -20,7 +20,7 @@ use serde_json::{Value, to_value};
 use self::{lifecycle::Starts, stores::Stores};
 use super::{
     super::{
-        super::{docker::resolve, move_guards::MOVE_STEP_VARIABLE},
+        super::{docker::resolve, move_guards::MOVE_STEP_VARIABLE, now_us},
         messages::Unplaced,
         moves::steps::{Cargo, Step},
         variables::command_in,
@@ -57,11 +57,7 @@ impl Mover {
         input: &mut dyn BufRead,
         lines: Lines<'_>,
     ) -> Result<Value, Failure> {
-        if let Step::Open { project, unplaced } = &step {
-            (self.project, self.unplaced) = (project.clone(), unplaced.clone());
-            copy.follow(&containers::of_project(project)?);
-        }
-        copy.share_lock()?;
+        self.begin(&step, copy)?;
         let site = Site { project: &self.project, unplaced: &self.unplaced, copy, client, host_id };
         let placement = client.projects().await?.own_placement(site.project).cloned();
         let own = placement.as_ref().and_then(|it| it.moving.as_ref());
@@ -119,6 +115,21 @@ impl Mover {
             Step::Retire => to_value(lifecycle::retire(record()?, &stores()?, lines)?),
             Step::Discard => to_value(lifecycle::discard(&site, record()?, lines)?),
         }?)
+    }
+
+    /// Does the part of a step that changes the agent's own state.
+    fn begin(&mut self, step: &Step, copy: &mut Checkout) -> Result<(), Failure> {
+        if let Step::Open { project, unplaced } = step {
+            (self.project, self.unplaced) = (project.clone(), unplaced.clone());
+            copy.follow(&containers::of_project(project)?);
+        }
+        if let Step::Stop | Step::Record(None) = step {
+            let stopped_us = matches!(step, Step::Stop).then(now_us);
+            if mem::replace(&mut copy.state.move_stopped_us, stopped_us) != stopped_us {
+                copy.save()?;
+            }
+        }
+        Ok(copy.share_lock()?)
     }
 }
 

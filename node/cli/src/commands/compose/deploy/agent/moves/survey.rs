@@ -40,8 +40,10 @@ pub(super) async fn run(
     let mut survey = Survey { obstacles: layout.obstacles.clone(), ..Survey::default() };
     let projects = site.client.projects().await?;
     let placed = projects.own_placement(site.project).map_or_default(|it| it.services.clone());
-    // While a service is placed here, the user may have stopped it or removed its containers.
-    record.running.retain(|it| !placed.contains(it));
+    // The user may have stopped these services, or removed their containers.
+    let mut in_service = placed.clone();
+    in_service.retain(|it| !is_stopped_by_move(site, &record, it, found));
+    record.running.retain(|it| !in_service.contains(it));
     let earlier = std::mem::take(&mut record.containers);
     for container in found {
         let own_files = own_files(container)?;
@@ -58,7 +60,7 @@ pub(super) async fn run(
         record.containers.push(described);
     }
     let is_removed = |it: &MovedContainer| {
-        !placed.contains(&it.service) && found.iter().all(|found| found.name() != it.name)
+        !in_service.contains(&it.service) && found.iter().all(|found| found.name() != it.name)
     };
     record.containers.extend(earlier.into_iter().filter(is_removed));
     let held = projects.instances.iter().map(|it| &it.record).filter(|it| {
@@ -82,13 +84,25 @@ pub(super) async fn run(
     let known = std::mem::take(&mut record.stores);
     record.mounts.clone_from(&layout.copied);
     record.stores = outermost(&layout, &record);
-    let is_resumed = record.services.is_disjoint(&placed);
+    let is_resumed = record.services.is_disjoint(&in_service);
     measure(site, &record, is_resumed.then_some(&known), &mut survey)?;
     record.stores = survey.data.iter().map(|it| it.store.clone()).collect();
     survey.obstacles.extend(Stores::find(site.copy.directory(), &record)?.check(found)?);
     survey.images = examine::images(layout.images.values())?;
     add_used_images(found, (&layout, !record.stores.is_empty()), &mut survey)?;
     Ok(Survey { record, layout, engine: examine::engine()?, ..survey })
+}
+
+/// Whether a service hasn't run since the unfinished move stopped it. A cancellation places it before it starts it.
+fn is_stopped_by_move(
+    site: &Site<'_>,
+    record: &Move,
+    service: &String,
+    found: &[Container],
+) -> bool {
+    let stopped_us = site.copy.state.move_stopped_us.filter(|_| !record.id.is_empty());
+    let own = found.iter().filter(|it| it.config.labels.get(SERVICE_LABEL) == Some(service));
+    stopped_us.is_some() && own.filter_map(Container::started_us).max() < stopped_us
 }
 
 fn describe(container: &Container) -> MovedContainer {
