@@ -100,6 +100,7 @@ pub use networks::{
     gateway_bridge::{check_defaults, docker_setup, restrictive_defaults, used_networks},
     leave::{
         connected_containers, has_stored_networks, remove_networks, remove_networks_without_daemon,
+        stored_override_files,
     },
 };
 use networks::{follow::follow_networks, ipam, registry::Registry, removal};

@@ -60,6 +60,9 @@ pub(crate) struct StoredState {
     /// The names of the networks without an IPv4 subnet of their own at the upgrade, whose containers keep outbound IPv4.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     old_networks: BTreeSet<String>,
+    /// The override files of this host's placements, for `netnode cleanup`, which can't read the tables.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) override_files: BTreeSet<String>,
 }
 
 /// The projects and services that ran on this host before its upgrade, and therefore keep working as they did.

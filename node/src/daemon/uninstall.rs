@@ -3,9 +3,12 @@
 //! Without netnode, nothing can remove its networks from Docker quickly, or find the override files of Compose projects.
 //! The command therefore refuses while it would have to leave either behind.
 
-use std::{env, io::Write};
+use std::{env, fs, io::Write};
 
-use netnode_api::{client::Client, compose::shell_word};
+use netnode_api::{
+    client::Client,
+    compose::{Placement, shell_word},
+};
 use netnode_docker::Config;
 
 use super::cleanup::clean_up;
@@ -21,7 +24,7 @@ pub(crate) async fn run(
     is_dry_run: bool,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    let obstacles = [in_docker(docker).await, placements(settings).await];
+    let obstacles = [in_docker(docker).await, placements(settings, docker).await];
     let (what, remedies): (Vec<_>, Vec<_>) = obstacles.into_iter().flatten().unzip();
     if !what.is_empty() {
         let message =
@@ -60,10 +63,12 @@ fn is_docker_installed() -> bool {
     env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|it| it.join("dockerd").exists())
 }
 
-/// The projects whose override files would remain, and the remedy. Only a running daemon knows them.
-async fn placements(settings: &Settings) -> Option<(String, String)> {
-    let all = Client::new(&settings.socket).projects().await.ok()?.placements;
-    let own = all.iter().filter(|it| it.is_self && !it.record.file.is_empty());
+/// The projects whose override files would remain, and the remedy.
+async fn placements(settings: &Settings, docker: &Config) -> Option<(String, String)> {
+    let Ok(projects) = Client::new(&settings.socket).projects().await else {
+        return override_files(docker);
+    };
+    let own = projects.placements.iter().filter(|it| it.is_self && !it.record.file.is_empty());
     let names: Vec<_> = own.map(|it| &*it.record.project).collect();
     let first = shell_word(names.first()?);
     Some((
@@ -73,4 +78,21 @@ async fn placements(settings: &Settings) -> Option<(String, String)> {
              for any other project"
         ),
     ))
+}
+
+/// Like [`placements`], while netnode is stopped. The remedy must also work if netnode can't start.
+fn override_files(docker: &Config) -> Option<(String, String)> {
+    let mut files = netnode_docker::stored_override_files(docker);
+    files.retain(|it| fs::read_to_string(it).is_ok_and(|it| it.contains(Placement::FILE_MARKER)));
+    let words: Vec<_> = files.iter().map(|it| shell_word(it)).collect();
+    (!words.is_empty()).then(|| {
+        (
+            "the override files of placed Compose projects would remain".to_owned(),
+            format!(
+                "start netnode, and run `netdbctl leave`. If you can't, run `rm {}`, after which `docker compose up` \
+                 starts all services on this host",
+                words.join(" ")
+            ),
+        )
+    })
 }

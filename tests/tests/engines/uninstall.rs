@@ -72,7 +72,14 @@ async fn check_package_removal(host: &Machine, node: &mut Node) {
     }
     run(host, "docker compose stop").await;
     node.terminate().await.unwrap();
+    let refusal =
+        node.netnode(&["cleanup", "--docker"]).await.unwrap().failed_with(1).unwrap().stderr;
+    assert!(refusal.contains("/shop/compose.override.yml`"), "{refusal}");
+    // A file that the user has written under that name is no obstacle.
+    run(host, "mv compose.override.yml ../placed.yml && echo 'services: {}' >compose.override.yml")
+        .await;
     node.netnode(&["cleanup", "--docker"]).await.unwrap().succeeded().unwrap();
+    run(host, "mv ../placed.yml compose.override.yml").await;
     assert_eq!(run(host, NETWORKS).await, "");
     node.start().await.unwrap();
     wait_network(host, "shop_default", true).await;

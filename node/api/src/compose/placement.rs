@@ -60,6 +60,9 @@ pub struct Revision {
 }
 
 impl Placement {
+    /// The start of the line that identifies an override file.
+    pub const FILE_MARKER: &str = "# netnode-placement:";
+
     /// Reads the modification time of a file, in the unit of [`Self::inputs`]. Blocks the thread.
     pub fn modified_us(path: &Path) -> Option<i64> {
         let file = path.metadata().ok().filter(std::fs::Metadata::is_file)?;

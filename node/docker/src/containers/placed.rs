@@ -26,7 +26,12 @@ pub(crate) async fn follow_placements(env: &Env) {
     let updates = async {
         loop {
             changed.notified().await;
-            env.inventory.set_placed(&until_ok(RETRY_DELAY, read).await);
+            let projects = until_ok(RETRY_DELAY, read).await;
+            env.inventory.set_placed(&projects);
+            let own = projects.placements.iter().filter(|it| it.is_self).map(|it| &it.record.file);
+            let files = own.filter(|it| !it.is_empty()).cloned();
+            let saved = env.state.change(|all| all.override_files = files.clone().collect());
+            record_attempt("record the override files of placed projects", saved.as_ref().err());
         }
     };
     tokio::join!(updates, tables::watch(env, &[Participation::TABLE, Placement::TABLE], &changed));

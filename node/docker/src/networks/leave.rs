@@ -32,6 +32,11 @@ pub fn has_stored_networks(config: &Config) -> bool {
     StoredState::read(&config.state).is_some_and(|it| !it.docker.networks.is_empty())
 }
 
+/// The override files that this host's placements had when the plugin last ran.
+pub fn stored_override_files(config: &Config) -> BTreeSet<String> {
+    StoredState::read(&config.state).map_or_default(|it| it.override_files)
+}
+
 /// Removes netnode's networks from Docker while the daemon is still running. Returns a warning for each network that
 /// remains, such as the network of a running container.
 pub async fn remove_networks(config: &Config) -> Vec<String> {

@@ -8,12 +8,13 @@ use std::{
     net::IpAddr,
 };
 
+use netnode_api::compose::Placement;
 use netnode_lifecycle::docker::hash;
 
 use super::model::{Dependency, Project, Service};
 
 /// The start of the line that identifies the file. Its checksum covers all other lines.
-const MARKER: &str = "# netnode-placement:";
+const MARKER: &str = Placement::FILE_MARKER;
 
 /// The stable addresses that the file asks for, by service and by the network's key in the Compose file.
 pub(super) type Addresses = BTreeMap<String, BTreeMap<String, BTreeSet<IpAddr>>>;
