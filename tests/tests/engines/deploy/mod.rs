@@ -133,18 +133,25 @@ async fn deploy(a: &Machine, b: &Machine) {
 
 async fn check_edits(a: &Machine, b: &Machine) {
     let (database, first) = (starts(a).await, starts(b).await);
-    let edit = "echo COLOUR=blue >\"app's \\$.env\"; echo MIGRATION=3 >.env";
+    let edit =
+        "echo COLOUR=blue >\"app's \\$.env\"; echo MIGRATION=3 >.env; echo next >site/index.html";
     let reasons = [
         "service migrate failed on host b: it exited with code 3",
         "migrate isn't ready: app on b",
+        "b: kept the old version of site",
     ];
     refused(a, &format!("{edit}; {UP}"), &reasons).await;
     assert_eq!(starts(b).await, first);
+    assert_eq!(run(b, "docker compose exec app cat /site/index.html").await, "one");
+    refused(b, UP, &["host a has a newer version of site/index.html"]).await;
     wait_output(a, &format!("{HOME}/shop"), "netdbctl compose ps 2>&- | grep -c behind", "2").await;
     assert!(
         run(a, &format!("echo MIGRATION=0 >.env; {UP}")).await.contains("b: app was recreated")
     );
-    assert_eq!(run(a, "netdbctl compose exec app sh -c 'echo $COLOUR'").await, "blue");
+    assert_eq!(
+        run(a, "netdbctl compose exec app sh -c 'echo $COLOUR; cat /site/index.html'").await,
+        "blue\nnext"
+    );
 
     let edit = "echo two >site/index.html; rm site/old";
     assert!(run(a, &format!("{edit}; {UP}")).await.contains("b: app was restarted"));

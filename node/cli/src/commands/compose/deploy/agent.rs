@@ -34,6 +34,7 @@ use self::{checkout::Checkout, moves::Mover, output::Lines, services::Services};
 use super::{
     super::engine,
     messages::{AS_ROOT, Execution, Greeting, PROTOCOL, Reply, Request},
+    shipment::listed,
 };
 use crate::{Io, failure::Failure};
 
@@ -178,12 +179,18 @@ impl Agent<'_> {
                 Reply::Done
             }
             (Request::Start(batch), Some(copy), Some(services)) => {
+                copy.release(&batch.keys().cloned().collect(), lines)?;
                 Reply::Outcomes(services.start(&batch, copy, client, lines).await?)
             }
             (Request::Await(names), _, Some(services)) => {
                 Reply::Outcomes(services.reached(&names, client, lines).await?)
             }
             (Request::Finish(is_complete), Some(copy), Some(services)) => {
+                if let Some(paths) = listed(&Vec::from_iter(copy.unreleased())) {
+                    lines(format!(
+                        "kept the old version of {paths} for the services that are left unchanged"
+                    ));
+                }
                 placement::finish((services, is_complete), copy, (client, host_id)).await?;
                 Reply::Done
             }

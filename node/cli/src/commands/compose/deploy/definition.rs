@@ -98,6 +98,22 @@ impl Definition {
         Self { items: items.into_iter().map(relative).collect() }
     }
 
+    /// The outermost sent paths that `services` mount, each with those that mount it or a part of it. Omits a path that
+    /// contains a file which Compose reads.
+    pub(super) fn mounted_by(
+        &self,
+        services: &BTreeSet<String>,
+    ) -> BTreeMap<PathBuf, BTreeSet<String>> {
+        let mut roots = BTreeMap::<PathBuf, BTreeSet<String>>::new();
+        for (path, item, _) in self.sent().filter(|it| !it.1.users.is_disjoint(services)) {
+            let root = path.ancestors().find(|it| roots.contains_key(*it)).unwrap_or(path);
+            roots.entry(root.to_owned()).or_default().extend(&item.users & services);
+        }
+        let read = self.items.iter().filter(|it| it.1.is_read_by_compose);
+        roots.retain(|root, _| !read.clone().any(|it| it.0.starts_with(root)));
+        roots
+    }
+
     /// The sent items, with the paths below each.
     pub(super) fn sent(&self) -> impl Iterator<Item = (&PathBuf, &Item, &[PathBuf])> {
         self.items.iter().filter_map(|(path, item)| match &item.content {

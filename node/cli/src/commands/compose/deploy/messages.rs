@@ -131,6 +131,9 @@ pub(super) struct Update {
     /// The name and text of an override file that removes all services. A host without a placement gets it before the
     /// Compose files, so that nothing can start there if the command ends before `place`.
     pub(super) empty_placement: Option<(PathBuf, String)>,
+    /// The mounted paths whose changes wait until one of these services starts, because its dependencies may fail. No
+    /// path is inside another.
+    pub(super) held: BTreeMap<PathBuf, BTreeSet<String>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

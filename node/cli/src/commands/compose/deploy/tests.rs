@@ -280,3 +280,16 @@ fn another_directory_must_give_the_project_the_same_name() {
     assert!(accepts("/opt/shop") && accepts("/opt/Sh.op"));
     assert!(!accepts("/opt/other") && !accepts("shop"));
 }
+
+#[test]
+fn nested_mounts_wait_together_unless_compose_reads_a_file_in_them() {
+    let directory = tempfile::tempdir_in("/tmp").unwrap();
+    save(directory.path(), &[("site/a/b", ""), ("conf", ""), (".env", "")]);
+    let mut definition = stack(directory.path(), &["site", "site/a", "conf", ".env"]).definition;
+    definition.items.get_mut(Path::new("site/a")).unwrap().users = ["job".into()].into();
+    let held = |services: &[&str]| {
+        json!(definition.mounted_by(&services.iter().map(|it| (*it).into()).collect()))
+    };
+    assert_eq!(held(&["app", "job"]), json!({ "conf": ["app"], "site": ["app", "job"] }));
+    assert_eq!(held(&["job", "db"]), json!({ "site/a": ["job"] }));
+}

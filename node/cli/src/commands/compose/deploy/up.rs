@@ -114,6 +114,10 @@ impl Deployment<'_> {
         io: &mut Io<'_>,
     ) -> Result<(), Failure> {
         let shape = digest(format!("{:?}", self.stack.project));
+        for (host, update) in &mut updates {
+            let wanted = self.order.on(host).map(|it| it.0.clone()).collect();
+            update.held = self.stack.definition.mounted_by(&wanted);
+        }
         let (own, others) = self.hosts.split_at(1);
         // Files that this host refuses are not sent. It won't refuse a shape that it has accepted before.
         for group in if shape == accepted { vec![self.hosts] } else { vec![own, others] } {

@@ -82,7 +82,17 @@ pub(super) struct Checkout {
     inspected: BTreeMap<PathBuf, (PathBuf, bool, Option<Stamp>)>,
     /// The paths that didn't exist before, with parents first.
     created: Vec<PathBuf>,
+    held: Vec<PendingChanges>,
 }
+
+/// The changes in a mounted path, which wait until one of its services starts.
+struct PendingChanges {
+    root: PathBuf,
+    services: BTreeSet<String>,
+    changes: Changes,
+}
+
+type Changes = BTreeMap<PathBuf, PathUpdate>;
 
 impl Checkout {
     pub(super) fn open(
@@ -145,6 +155,7 @@ impl Checkout {
             state,
             inspected,
             created: Vec::new(),
+            held: Vec::new(),
         };
         Ok((copy, inventory))
     }
@@ -207,19 +218,59 @@ impl Checkout {
         Err(Failure::Failed(format!("in {}: {}", self.directory.display(), why.trim())))
     }
 
-    pub(super) fn write(&mut self, update: Update, lines: Lines<'_>) -> Result<(), Failure> {
+    pub(super) fn write(&mut self, mut update: Update, lines: Lines<'_>) -> Result<(), Failure> {
         if self.lock.is_none() {
             let created = paths::create_project_directory(&self.directory, update.mode);
             self.created = created.map_err(|it| failed("create", &self.directory, &it))?;
             self.lock = Some(lock(&self.directory, lines)?);
         }
-        let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
-        let is_first = self.state.files.is_empty();
-        let now_us = now_us();
-        self.save_incoming(&update, now_us)?;
+        for (root, services) in update.held {
+            // No container can see a path that is new.
+            if self.inspected.get(&root).is_some_and(|it| it.2.is_some()) {
+                let is_held = |path: &PathBuf, it: &mut PathUpdate| {
+                    path.starts_with(&root) && it.action != Action::Keep && !it.is_read_by_compose
+                };
+                let changes: Changes = update.changes.extract_if(.., is_held).collect();
+                self.held.extend((!changes.is_empty()).then_some(PendingChanges {
+                    root,
+                    services,
+                    changes,
+                }));
+            }
+        }
+        self.save_incoming(&update.changes)?;
         self.place_nothing(update.empty_placement)?;
+        self.apply(update.changes, lines)?;
+        self.state.revision = Some(update.revision);
+        self.save()
+    }
+
+    /// Applies the changes that have waited for any of the services that start now.
+    pub(super) fn release(
+        &mut self,
+        starting: &BTreeSet<String>,
+        lines: Lines<'_>,
+    ) -> Result<(), Failure> {
+        let due = self.held.extract_if(.., |held| !held.services.is_disjoint(starting));
+        let changes: Changes = due.flat_map(|it| it.changes).collect();
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.save_incoming(&changes)?;
+        self.apply(changes, lines)?;
+        self.save()
+    }
+
+    /// The mounted paths that still have their old files.
+    pub(super) fn unreleased(&self) -> impl Iterator<Item = &PathBuf> {
+        self.held.iter().map(|it| &it.root)
+    }
+
+    fn apply(&mut self, changes: Changes, lines: Lines<'_>) -> Result<(), Failure> {
+        let owner = self.directory.metadata().map_err(|it| failed("read", &self.directory, &it))?;
+        let (is_first, now_us) = (self.state.files.is_empty(), now_us());
         let mut moved: Option<PathBuf> = None;
-        for (path, change) in update.changes {
+        for (path, change) in changes {
             let Some((location, is_followed, before)) = self.inspected.get(&path).cloned() else {
                 continue;
             };
@@ -263,9 +314,8 @@ impl Checkout {
         }
         let oldest_us = now_us.saturating_sub(DELETION_LIFETIME_US);
         self.state.files.retain(|_, it| it.stamp.is_some() || it.changed_us > oldest_us);
-        self.state.revision = Some(update.revision);
         self.state.incoming.clear();
-        self.save()
+        Ok(())
     }
 
     fn place_nothing(&mut self, file: Option<(PathBuf, String)>) -> Result<(), Failure> {
@@ -277,8 +327,9 @@ impl Checkout {
         Ok(())
     }
 
-    fn save_incoming(&mut self, update: &Update, now_us: i64) -> Result<(), Failure> {
-        for (path, PathUpdate { versions, is_read_by_compose, action }) in &update.changes {
+    fn save_incoming(&mut self, changes: &Changes) -> Result<(), Failure> {
+        let now_us = now_us();
+        for (path, PathUpdate { versions, is_read_by_compose, action }) in changes {
             let stamp = match action {
                 Action::Keep => continue,
                 Action::Put { stamp, .. } => Some(stamp.clone()),
