@@ -106,6 +106,9 @@ async fn deploy(a: &Machine, b: &Machine) {
     );
     assert_eq!(run(b, "stat -c '%a %u' secrets secrets/key | xargs").await, "700 0 400 70");
 
+    run(b, "cp compose.override.yml ..; echo '# edit' >>compose.override.yml").await;
+    refused(a, &format!("{UP} --dry-run"), &["host b: ", "was edited"]).await;
+    run(b, "mv ../compose.override.yml .").await;
     let steps = run(a, &format!("{UP} --dry-run")).await;
     assert!(steps.ends_with("Step 1 on a: backup, db\nStep 2 on b: migrate\nStep 3 on b: app"));
     assert_eq!(starts(a).await, "");

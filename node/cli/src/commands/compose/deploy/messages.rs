@@ -33,7 +33,8 @@ pub(super) enum Request {
     /// Locks the host's copy of the project, and describes it. The requests up to `Finish` refer to that copy.
     Inspect(Inspection),
     Write(Update),
-    /// Runs `netdbctl compose place` with these words. If that fails, the files that `Write` has created are removed.
+    /// Runs `netdbctl compose` with these words. If that leaves no placement, the files that `Write` has created are
+    /// removed.
     Place {
         project: String,
         words: Vec<String>,

@@ -17,7 +17,7 @@ use super::{
     digest,
     hosts::{Cluster, Host, project_in},
     links::Links,
-    messages::{Goal, Outcome, Preparation, Reply, Report, Request, Task, Update},
+    messages::{Action, Goal, Outcome, Preparation, Reply, Report, Request, Task, Update},
     order::{Order, Phase},
     refuse,
     send::{self, Unreachable},
@@ -64,7 +64,8 @@ pub(in crate::commands::compose) fn run(
         send::check((&stack, cluster), &hosts, (&mut links, &mut unreachable), io)?;
     let mut deployment = Deployment { stack: &stack, hosts: &hosts, links, order, unreachable };
     if options.dry_run {
-        deployment.rehearse(&updates, io);
+        deployment.check_hosts(&updates, io)?;
+        deployment.rehearse(io);
     } else {
         deployment.prepare((updates, &accepted), up, io)?;
         deployment.start(io);
@@ -83,13 +84,43 @@ struct Deployment<'a> {
 }
 
 impl Deployment<'_> {
-    /// Prints the files and the steps of a deployment in which nothing fails.
-    fn rehearse(&mut self, updates: &BTreeMap<String, Update>, io: &mut Io<'_>) {
-        for (host, update) in updates {
+    /// Prints the files to send, and checks the networks and the placement of each host that already has the files
+    /// which Compose reads.
+    fn check_hosts(
+        &mut self,
+        updates: &BTreeMap<String, Update>,
+        io: &mut Io<'_>,
+    ) -> Result<(), Failure> {
+        for host in self.hosts {
+            let Some(update) = updates.get(&host.id) else { continue };
+            let mut read = update.changes.values().filter(|it| it.is_read_by_compose);
+            let is_current = read.all(|it| it.action == Action::Keep);
             if let Some(files) = send::summary(update) {
-                tell(io, &format!("{}: would update {files}", self.links.name(host)));
+                let then = if is_current { "" } else { ", and then check its networks" };
+                tell(io, &format!("{}: would update {files}{then}", host.name));
+            }
+            if is_current && host.is_placed {
+                let (project, words) = (self.stack.project.name.clone(), vec!["--dry-run".into()]);
+                self.links.send(&host.id, &Request::Place { project, words });
             }
         }
+        for (host, reply) in self.links.replies(io) {
+            if !matches!(reply, Reply::Placed(_)) {
+                self.unreachable.insert(host.clone(), self.links.failure(&host, reply));
+            }
+        }
+        self.stop_if_refused_here()
+    }
+
+    fn stop_if_refused_here(&mut self) -> Result<(), Failure> {
+        match self.hosts.first().and_then(|it| self.unreachable.remove(&it.id)) {
+            Some(why) => Err(Failure::Failed(format!("{why}\nNo container was changed."))),
+            None => Ok(()),
+        }
+    }
+
+    /// Prints the steps of a deployment in which nothing fails.
+    fn rehearse(&mut self, io: &mut Io<'_>) {
         self.unreachable.keys().for_each(|it| self.order.lose(it));
         for step in 1.. {
             let batches = self.hosts.iter().map(|it| (it, self.order.take_ready(&it.id)));
@@ -128,9 +159,7 @@ impl Deployment<'_> {
                 self.links.send(&host.id, &Request::Prepare(request));
             }
             self.unreachable.extend(self.links.failures(io));
-            if let Some(why) = own.first().and_then(|it| self.unreachable.remove(&it.id)) {
-                return Err(Failure::Failed(format!("{why}\nNo container was changed.")));
-            }
+            self.stop_if_refused_here()?;
         }
         Ok(())
     }
