@@ -16,6 +16,7 @@ mod place;
 mod placement;
 mod plan;
 mod ps;
+mod references;
 mod sources;
 #[cfg(test)]
 mod tests;

@@ -14,7 +14,6 @@ pub(super) mod moves;
 mod order;
 mod pipes;
 pub(super) mod place;
-mod references;
 mod send;
 mod shipment;
 mod ssh;

@@ -20,6 +20,7 @@ use super::{
     docker,
     model::{Project, unescape},
     override_file::Generated,
+    references::References,
 };
 use crate::{args::compose::Files, failure::Failure};
 
@@ -162,12 +163,24 @@ impl Sources {
         self.options.project_name.is_none().then_some(&self.directory)
     }
 
-    /// The absolute paths of the project's own files, with their modification times.
+    /// The absolute paths of the project's own files and of those that they include or extend, with their
+    /// modification times.
     pub(super) fn versions(&self) -> BTreeMap<String, i64> {
         let version = |path: &PathBuf| {
             Some((absolute(path).to_str()?.to_owned(), Placement::modified_us(path)?))
         };
-        self.inputs.iter().filter_map(version).collect()
+        let inputs: Vec<_> = self.inputs.iter().map(|it| docker::linked(it)).collect();
+        let base = self.base(&inputs);
+        // Compose has read these files, and a file that only this parser refuses must not prevent a placement.
+        let referenced =
+            References::compose_files(&inputs, base, &|it| interpolate(&self.options, it));
+        self.inputs.iter().chain(referenced.iter().flatten()).filter_map(version).collect()
+    }
+
+    /// The directory to which the paths in the project's own files are relative. `inputs` are their absolute paths.
+    pub(super) fn base<'a>(&'a self, inputs: &'a [PathBuf]) -> &'a Path {
+        let first = inputs.first().and_then(|it| it.parent());
+        first.filter(|_| self.options.project_directory.is_none()).unwrap_or(&self.directory)
     }
 
     /// The text of the override file that Compose reads.

@@ -9,9 +9,11 @@ use std::{
 use netnode_api::compose::MountContent;
 
 use super::{
-    super::model::{Project, unescape},
+    super::{
+        model::{Project, unescape},
+        references::References,
+    },
     STATE_DIRECTORY,
-    references::References,
     versions::Kind,
 };
 

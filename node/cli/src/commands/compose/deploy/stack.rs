@@ -9,11 +9,11 @@ use super::{
     super::{
         docker::{linked, resolve},
         model::Project,
+        references::References,
         sources::Sources,
     },
     definition::Definition,
     messages::Unplaced,
-    references::References,
     variables,
 };
 use crate::{args::compose::Files, failure::Failure};
@@ -65,8 +65,7 @@ impl Stack {
             .selecting(inputs.iter().map(|it| relative(&it.display().to_string())).collect());
         let unplaced =
             Unplaced { words: own.arguments().into_iter().map(String::from).collect(), variables };
-        let first = inputs.first().and_then(|it| it.parent());
-        let base = first.filter(|_| options.project_directory.is_none()).unwrap_or(&directory);
+        let base = sources.base(&inputs);
         let interpolate = |text: &str| variables::interpolate(&directory, &compose, text);
         let mut references = References::of(&inputs, base, &interpolate)?;
         let named = options.env_file.iter().map(|it| linked(it.as_ref()));

@@ -10,13 +10,12 @@ use std::{
 use serde_json::{Value, json};
 
 use super::{
-    super::model::Project,
+    super::{model::Project, references::References},
     definition::{Content, Definition, MAX_BYTES, Reason},
     hosts::Host,
     messages::{Action, Directory, Inventory, Outcome},
     order::{Order, Phase},
     place::with_directory,
-    references::References,
     shipment::Shipment,
     stack::Stack,
     versions::{Found, Kind, Record, Stamp, Verdict, Versions, compare},

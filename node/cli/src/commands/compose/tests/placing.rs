@@ -458,3 +458,20 @@ fn only_a_plain_list_of_files_is_read_without_compose() {
         assert_eq!(plain_file_list(&text), None, "{text}");
     }
 }
+
+#[test]
+fn included_and_extended_files_are_inputs_of_the_placement() {
+    let directory = tempfile::tempdir().unwrap();
+    let path =
+        |name: &str| directory.path().canonicalize().unwrap().join(name).display().to_string();
+    let main = "include: [db.yml]\nservices: { app: { env_file: $NAME, extends: { file: base.yml, service: it } } }";
+    for (name, text) in [("compose.yml", main), ("db.yml", "{}"), ("base.yml", "{}")] {
+        fs::write(path(name), text).unwrap();
+    }
+    let sources =
+        Sources::find(&Files { file: vec![path("compose.yml")], ..Files::default() }).unwrap();
+    assert_eq!(
+        Vec::from_iter(sources.versions().into_keys()),
+        ["base.yml", "compose.yml", "db.yml"].map(path)
+    );
+}

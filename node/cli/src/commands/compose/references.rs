@@ -9,7 +9,7 @@ use std::{
 use libyaml_safer::{Document, NodeData, Parser};
 use netnode_api::text_input;
 
-use super::super::docker::linked;
+use super::docker::linked;
 use crate::failure::Failure;
 
 /// Replaces the variables in a value of a Compose file.
@@ -30,9 +30,16 @@ impl References {
         base: &Path,
         interpolate: Interpolate<'_>,
     ) -> Result<Self, Failure> {
-        let mut search = Search { found: Self::default(), seen: BTreeSet::new(), interpolate };
-        files.iter().try_for_each(|file| search.file(file, base, None))?;
-        Ok(search.found)
+        Search::new(interpolate, true).run(files, base)
+    }
+
+    /// Like [`Self::of`], but finds only the Compose files, which needs fewer variables.
+    pub(super) fn compose_files(
+        files: &[PathBuf],
+        base: &Path,
+        interpolate: Interpolate<'_>,
+    ) -> Result<BTreeSet<PathBuf>, Failure> {
+        Ok(Search::new(interpolate, false).run(files, base)?.compose_files)
     }
 }
 
@@ -40,9 +47,19 @@ struct Search<'a> {
     found: References,
     seen: BTreeSet<(PathBuf, PathBuf, Option<String>)>,
     interpolate: Interpolate<'a>,
+    wants_env_files: bool,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn new(interpolate: Interpolate<'a>, wants_env_files: bool) -> Self {
+        Self { found: References::default(), seen: BTreeSet::new(), interpolate, wants_env_files }
+    }
+
+    fn run(mut self, files: &[PathBuf], base: &Path) -> Result<References, Failure> {
+        files.iter().try_for_each(|file| self.file(file, base, None))?;
+        Ok(self.found)
+    }
+
     /// Reads a whole file, or `only` the service that another one extends.
     fn file(&mut self, path: &Path, base: &Path, only: Option<&str>) -> Result<(), Failure> {
         // An include may also be a URL, which each host fetches.
@@ -81,13 +98,14 @@ impl Search<'_> {
         else {
             return Ok(());
         };
-        let named = self.paths(include.get("env_file"), base)?;
+        let named = self.paths(include.get("env_file").filter(|_| self.wants_env_files), base)?;
         self.add_env_files(if named.is_empty() { vec![directory.join(".env")] } else { named });
         files.iter().try_for_each(|file| self.file(file, &directory, None))
     }
 
     fn service(&mut self, service: Node<'_>, (path, base): (&Path, &Path)) -> Result<(), Failure> {
-        for entry in [service.get("env_file").items(), service.get("label_file").items()].concat() {
+        let keys = if self.wants_env_files { &["env_file", "label_file"][..] } else { &[] };
+        for entry in keys.iter().flat_map(|it| service.get(it).items()) {
             let files = self.paths(entry.get("path").or(Some(entry)), base)?;
             self.add_env_files(files);
         }
