@@ -77,6 +77,7 @@ async fn plain_compose_commands_start_only_the_placed_services() {
     assert_eq!(plan(b).await["hosts"]["db"], json!([first]));
     refused(a, "netdbctl compose place cache", "db has data on this host (volume shop_data)").await;
 
+    check_docker_calls(b).await;
     check_update(a, b).await;
     check_own_files(b).await;
 
@@ -89,6 +90,21 @@ async fn plain_compose_commands_start_only_the_placed_services() {
     check_profiles(a).await;
     check_ties(b).await;
     check_project_names(b).await;
+}
+
+/// Without a change, only Compose is started. A context selects the engine as it does for `docker`.
+async fn check_docker_calls(host: &Machine) {
+    let record = r#"mkdir ../spy; printf '#!/bin/sh\necho "$*" >>../spy/calls; exec /usr/bin/docker "$@"' >../spy/docker
+        chmod +x ../spy/docker; PATH=$PWD/../spy:$PATH netdbctl compose >/dev/null; cat ../spy/calls"#;
+    assert_eq!(run(host, record).await, ["compose --profile * config --format json"; 2].join("\n"));
+    let with_context = |name: &str| {
+        format!(
+            "unset DOCKER_HOST; export DOCKER_CONFIG=$PWD/../spy
+            docker context create {name} --docker host=unix:///run/{name}.sock && docker context use {name} && netdbctl compose"
+        )
+    };
+    assert!(run(host, &with_context("docker")).await.contains("compose.override.yml: up to date"));
+    refused(host, &format!("({})", with_context("missing")), "/run/missing.sock").await;
 }
 
 /// An external network volume is no tie, and a job is a tie unless the project is ordered.
