@@ -13,7 +13,10 @@ use crate::{
     figures::{Figures, Summary},
     scenario::Scenario,
     trace::Reader,
-    world::{Options, World, check::bounds::quiet_limit},
+    world::{
+        Options, World,
+        check::bounds::{QUIET_DIFFERENCES, quiet_limit},
+    },
 };
 
 /// The time allowed for the cluster to converge after the scenario.
@@ -113,6 +116,7 @@ fn run_to_end(scenario: &Scenario, world: &mut World) -> Outcome {
     world.settle(SETTLE_TIMEOUT)?;
     world.run_for(IDLE_TIME.saturating_sub(TRAFFIC_WINDOW))?;
     let before = world.bytes_sent();
+    let differences_before: Vec<u64> = differences(world).collect();
     world.run_for(TRAFFIC_WINDOW)?;
     let live = world.running().len().max(1) as u64;
     let rate = (world.bytes_sent() - before) / TRAFFIC_WINDOW.as_secs() / live;
@@ -122,7 +126,20 @@ fn run_to_end(scenario: &Scenario, world: &mut World) -> Outcome {
         let what = format!("{rate} bytes per second and node at rest, limit {limit}");
         return Err(world.broken("bounds", what));
     }
+    for (host, (after, before)) in differences(world).zip(differences_before).enumerate() {
+        let count = after.saturating_sub(before);
+        if count > QUIET_DIFFERENCES {
+            let what =
+                format!("n{host} found {count} differences at rest, limit {QUIET_DIFFERENCES}");
+            return Err(world.broken("bounds", what));
+        }
+    }
     world.settle(Duration::from_secs(10)).map(|_| ())
+}
+
+/// The number of differences that each host's comparisons have found since its start.
+fn differences(world: &World) -> impl Iterator<Item = u64> {
+    (0..world.hosts().len()).map(|host| world.node(host).map_or(0, |node| node.stats().differences))
 }
 
 fn panic_to_error(world: &World, panic: &(dyn std::any::Any + Send)) -> Broken {
