@@ -14,8 +14,8 @@ use crate::reply::{Reply, Stopped};
 
 /// Maximum number of topics served by a node.
 pub const MAX_TOPICS: usize = 64;
-/// A node responds to this topic only until its first [`attach`](crate::NetDb::attach) has succeeded. Other nodes refuse
-/// the request, as do the releases that don't track that state.
+/// A node responds to this topic only until its first [`attach`](crate::NetDb::attach) has succeeded. Other nodes
+/// refuse the request, as do the releases that don't track that state.
 pub(crate) const NEWCOMER_TOPIC: &str = "_newcomer";
 
 /// Why a request failed.

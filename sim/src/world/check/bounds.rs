@@ -14,8 +14,8 @@ use crate::{
 /// nothing is lost.
 pub const QUIET_BYTES_PER_SECOND: u64 = 2_500;
 
-/// The maximum number of differences that a node may find while idle traffic is measured. Each difference brings the next
-/// comparison forward, and a few nodes that keep doing so barely raise the average traffic of a large cluster.
+/// The maximum number of differences that a node may find while idle traffic is measured. Each difference brings the
+/// next comparison forward, and a few nodes that keep doing so barely raise the average traffic of a large cluster.
 pub const QUIET_DIFFERENCES: u64 = 20;
 
 /// The idle traffic limit, adjusted for loss. Lost packets cause retransmissions and repeated requests, so
