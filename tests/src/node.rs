@@ -58,6 +58,8 @@ pub struct Node {
     variables: Vec<(String, String)>,
     /// Whether `--listen` is passed to netnode.
     sets_listen: bool,
+    /// Whether the profile and the failure detection of tests are passed to netnode.
+    has_test_timers: bool,
     /// The command that starts netnode, such as `prlimit`; empty if netnode is started directly.
     launcher: Vec<String>,
     /// The simulated host, or `None` to run in the test's own namespaces.
@@ -87,6 +89,7 @@ impl Node {
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
             variables: Vec::new(),
             sets_listen: true,
+            has_test_timers: true,
             launcher: Vec::new(),
             host: None,
             process: None,
@@ -188,6 +191,13 @@ impl Node {
         self.sets_listen = false;
     }
 
+    /// Drops the timers of tests and all flags so far, from the next start on. The node keeps its name, its address and
+    /// its paths.
+    pub fn use_default_settings(&mut self) {
+        self.has_test_timers = false;
+        self.flags.clear();
+    }
+
     /// A command of netnode with this node's settings, for the caller to run. Flags in `words` override the settings.
     pub fn command(&self, words: &[&str]) -> Command {
         let mut command = match self.launcher.split_first() {
@@ -201,9 +211,10 @@ impl Node {
         prepare_env(&mut command);
         let listen = ["--listen", &self.address.to_string()];
         let defaults = [
-            &["--profile", "local", "--name", &self.name][..],
+            &["--name", &self.name][..],
             if self.sets_listen { &listen[..] } else { &[] },
-            TOLERANT_DETECTION,
+            if self.has_test_timers { &["--profile", "local"] } else { &[] },
+            if self.has_test_timers { TOLERANT_DETECTION } else { &[] },
         ];
         // Omit a default flag if the test has set the matching environment variable, because the flag would override
         // it.

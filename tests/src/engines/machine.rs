@@ -71,7 +71,7 @@ pub struct Machine {
 impl Machine {
     /// Creates mount and PID namespaces for a host, with files in `folder`. If `root` is set, the host runs
     /// the programs of that root file system.
-    pub(super) fn boot(host: &mut Host, folder: &Path, root: Option<&Path>) -> Result<Self> {
+    pub fn boot(host: &mut Host, folder: &Path, root: Option<&Path>) -> Result<Self> {
         Self::boot_with(host, folder, BOOT_SCRIPT, root.unwrap_or(Path::new("")).as_os_str())
     }
 

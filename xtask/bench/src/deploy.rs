@@ -47,14 +47,16 @@ pub(super) fn run_on_debian(
     options: &engines::Options,
     measure: impl AsyncFnOnce(u16) -> Result<Vec<Line>>,
 ) -> Result<ExitCode> {
+    engines::run_with(options, prepare_debian, measure)
+}
+
+/// Passes the root file system of Debian 13 to the child process of a benchmark.
+pub(super) fn prepare_debian(child: &mut Command) -> Result<()> {
     let variable = Debian::Trixie.variable();
-    let prepare = |child: &mut Command| {
-        if env::var_os(&variable).is_none() {
-            child.env(&variable, xtask::tools::deploy_benchmark(&build_shell())?);
-        }
-        Ok(())
-    };
-    engines::run_with(options, prepare, measure)
+    if env::var_os(&variable).is_none() {
+        child.env(&variable, xtask::tools::deploy_benchmark(&build_shell())?);
+    }
+    Ok(())
 }
 
 async fn measure(rounds: u16) -> Result<Vec<Line>> {

@@ -42,7 +42,7 @@ const WATCHER: &str = "watcher";
 /// The pause between two requests to a container that may not answer yet.
 const PING_INTERVAL: Duration = Duration::from_millis(1);
 /// The resolver of the hosts, for names that no engine knows.
-const RESOLVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
+pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 /// The longest DNS message without EDNS.
 pub(super) const MAX_MESSAGE: usize = 512;
 
@@ -147,7 +147,7 @@ async fn join_by_swarm(one: &Machine, other: &Machine) -> Result<()> {
 }
 
 /// Starts an upstream resolver for the engines that responds to every query with NXDOMAIN.
-fn serve_nxdomain(host: &Host) -> Result<()> {
+pub(super) fn serve_nxdomain(host: &Host) -> Result<()> {
     let socket = bind_resolver(host)?;
     thread::spawn(move || {
         let mut message = [0; MAX_MESSAGE];

@@ -13,7 +13,7 @@ pub(super) use xtask::figures::Unit;
 /// A measured figure, with an optional baseline and target.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Line {
-    what: &'static str,
+    what: String,
     unit: Unit,
     samples: usize,
     pub(super) median: f64,
@@ -40,14 +40,22 @@ enum Target {
 }
 
 impl Line {
-    pub(super) fn of(what: &'static str, unit: Unit, samples: &[Duration]) -> Self {
+    pub(super) fn of(what: &str, unit: Unit, samples: &[Duration]) -> Self {
         let samples: Vec<f64> = samples.iter().map(|time| time.as_secs_f64() * 1e6).collect();
         Self::new(what, unit, &samples)
     }
 
-    pub(super) fn new(what: &'static str, unit: Unit, samples: &[f64]) -> Self {
+    pub(super) fn new(what: &str, unit: Unit, samples: &[f64]) -> Self {
         let [median, tail] = [50, 99].map(|at| percentile(samples, at).unwrap_or(f64::NAN));
-        Self { what, unit, samples: samples.len(), median, tail, anchor: None, aim: None }
+        Self {
+            what: what.to_owned(),
+            unit,
+            samples: samples.len(),
+            median,
+            tail,
+            anchor: None,
+            aim: None,
+        }
     }
 
     pub(super) fn beside(self, figure: f64, whose: &'static str) -> Self {
@@ -80,7 +88,7 @@ impl Line {
             (format!("{:.3}", self.median / figure), format!("{} {whose}", show(figure)))
         });
         let (aim, (ratio, beside)) = (aim.unwrap_or_default(), anchor.unwrap_or_default());
-        let (what, samples) = (self.what.to_owned(), self.samples.to_string());
+        let (what, samples) = (self.what.clone(), self.samples.to_string());
         [what, show(self.median), show(self.tail), samples, aim, ratio, beside]
     }
 }

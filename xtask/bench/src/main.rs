@@ -7,6 +7,7 @@
 mod anchors;
 mod bridge;
 mod cluster;
+mod commands;
 mod core;
 mod dataplane;
 mod deploy;
@@ -45,6 +46,8 @@ Examples:
   cargo xtask bench cluster --nodes 5 --loss 0
   cargo xtask bench cluster --loss 20 --only burst
   cargo xtask bench cluster --json > cluster.json
+  cargo xtask bench commands
+  cargo xtask bench commands --situations large --only 'service ls' --seed 7
   cargo xtask bench core
   cargo xtask bench dataplane
   cargo xtask bench dataplane --rounds 20 --seconds 1
@@ -93,6 +96,9 @@ enum Benchmark {
     /// Compare real netnode processes with the simulator, with and without packet loss
     #[command(after_help = EXAMPLES)]
     Cluster(cluster::Options),
+    /// Time every command and API route: at two sizes, with a host off, and beside Docker's bridge
+    #[command(after_help = EXAMPLES)]
+    Commands(commands::Options),
     /// Measure single-node costs: writes, packets, commits, memory
     #[command(after_help = EXAMPLES)]
     Core(core::Options),
@@ -146,6 +152,7 @@ fn run(options: &Options) -> Result<ExitCode> {
     match &options.what {
         Some(Benchmark::Bridge(options)) => engines::run(options, bridge::measure),
         Some(Benchmark::Cluster(options)) => cluster::run(options),
+        Some(Benchmark::Commands(options)) => commands::run(options),
         Some(Benchmark::Core(options)) => core::run(options),
         Some(Benchmark::Dataplane(options)) => dataplane::run(options),
         Some(Benchmark::Deploy(options)) => deploy::run(options),
@@ -163,6 +170,7 @@ fn run(options: &Options) -> Result<ExitCode> {
         None => {
             println!("{:<10} {}", "bridge", bridge::ABOUT);
             println!("{:<10} {}", "cluster", cluster::ABOUT);
+            println!("{:<10} {}", "commands", commands::ABOUT);
             println!("{:<10} {}", "core", core::ABOUT);
             println!("{:<10} {}", "dataplane", dataplane::ABOUT);
             println!("{:<10} {}", "deploy", deploy::ABOUT);
