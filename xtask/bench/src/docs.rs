@@ -35,7 +35,7 @@ const PAGES: [&str; 3] =
 /// the directory with the release builds of the programs.
 type Benchmark = (&'static str, &'static str, fn(&str) -> Result<Figures>);
 
-const BENCHMARKS: [Benchmark; 19] = [
+const BENCHMARKS: [Benchmark; 20] = [
     (
         "cluster",
         "xtask bench cluster --json --loss 0 --only-real --only idle,create,burst --programs DIR",
@@ -50,6 +50,7 @@ const BENCHMARKS: [Benchmark; 19] = [
     ("encryption", "xtask bench encryption --json --programs DIR", results::lines),
     ("engines", "xtask bench engines --json --programs DIR", results::lines),
     ("bridge", "xtask bench bridge --json --rounds 30 --programs DIR", results::lines),
+    ("commands", "xtask bench commands --json --programs DIR", results::lines),
     ("deploy", "xtask bench deploy --json --programs DIR", results::lines),
     ("move", "xtask bench move --json --rounds 5 --programs DIR", results::lines),
     ("idle", "xtask bench idle --json --programs DIR", results::lines),
@@ -71,7 +72,7 @@ const BENCHMARKS: [Benchmark; 19] = [
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Run only these benchmarks, and keep the other figures [default: all, which takes half an hour and needs root]
+    /// Run only these benchmarks, and keep the other figures [default: all, which takes 40 minutes and needs root]
     #[arg(
         long,
         value_name = "NAME,NAME",
