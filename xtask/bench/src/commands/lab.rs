@@ -18,7 +18,7 @@ use netdb_tests::{
     node::Node,
     wait::{until, until_in},
 };
-use netnode_api::{node::MemberState, wireguard::Stage};
+use netnode_api::{networks::CreateNetwork, node::MemberState, wireguard::Stage};
 
 use super::meter::Meter;
 use crate::engines::{RESOLVER, serve_nxdomain};
@@ -26,6 +26,8 @@ use crate::engines::{RESOLVER, serve_nxdomain};
 const PLUGIN: [&str; 2] = ["--docker-plugin", "/run/docker/plugins/netnode.sock"];
 /// Thirty daemons that start together keep two cores busy for longer than the harness waits by default.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(4);
+/// A new host that uses more than this share of a core is still busy with the joins.
+const MAX_IDLE_SHARE: f64 = 0.025;
 
 pub(super) struct Lab {
     // A node is declared before its machine, because a machine can't end until the node's process has been reaped.
@@ -57,12 +59,24 @@ impl Lab {
 
     /// Adds hosts that run netnode, but neither Docker nor containers.
     pub(super) async fn add_empty_hosts(&mut self, count: usize) -> Result<()> {
+        if count == 0 {
+            return Ok(());
+        }
         for number in 0..count {
             self.add_empty_host(&format!("empty{number}")).await?;
         }
         // The daemons start together, because all running hosts work on each change of the membership.
         self.empty_hosts.iter_mut().try_for_each(|(node, _)| node.spawn())?;
-        self.wait_until_encrypted().await
+        self.wait_until_encrypted().await?;
+        let (client, meter) = (self.node(0)?.client(), self.meter()?);
+        until_in(JOIN_TIMEOUT, "the hosts have divided the address pools", async || {
+            let share = meter.rate(Duration::from_secs(3)).await.peer;
+            ensure!(share < MAX_IDLE_SHARE, "each new host still uses {share:.3} cores");
+            let (name, driver) = ("after-joins".into(), "overlay".into());
+            Ok(client.create_network(&CreateNetwork { name, driver, ..Default::default() }).await?)
+        })
+        .await
+        .map(drop)
     }
 
     /// Cuts the power of `c`, and waits until the other hosts have marked it as failed.
