@@ -28,6 +28,10 @@ fn run(world: &mut World) -> Outcome {
         world.put(1, &own, &format!("endpoint-{n}"), &value(n))?;
     }
     world.settle(Duration::from_secs(30))?;
+    // The rows can spread faster than the disk commits the attachment.
+    world.await_until("commit", Duration::from_secs(5), |world| {
+        world.fabric.disk_is_behind(1).then(|| "n1 has pending commits".to_owned())
+    })?;
     world.copy_disk(1);
     let other = 2 % world.hosts().len();
     for n in 0..ROWS / 2 {
