@@ -17,8 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     NetDb, Stopped,
-    driver::{AskError, Driver, NEWCOMER_TOPIC},
-    health::is_live,
+    driver::{AskError, Driver, NEWCOMER_TOPIC, is_live},
 };
 
 /// The delay between comparisons.

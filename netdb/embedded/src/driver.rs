@@ -38,7 +38,7 @@ pub(crate) use self::command::{COMMAND_QUEUE_CAPACITY, Command, Stop};
 pub(crate) use self::condition::Condition;
 #[cfg(feature = "unstable")]
 pub(crate) use self::questions::{MAX_QUERIES, QueryError};
-pub(crate) use self::replica::ReplicaState;
+pub(crate) use self::replica::{ReplicaState, is_live};
 pub(crate) use self::requests::WriteRequest;
 pub(crate) use self::topics::{IncomingRequest, NEWCOMER_TOPIC};
 use self::{

@@ -5,8 +5,8 @@
 use std::net::SocketAddr;
 
 use crate::{
-    MemberInfo, MemberState, Name, NetDb, Stopped, StorageError, StorageState,
-    driver::{Driver, PeerError},
+    MemberState, Name, NetDb, Stopped, StorageError, StorageState,
+    driver::{Driver, PeerError, is_live},
 };
 
 /// A problem that [`NetDb::health`] found.
@@ -95,9 +95,4 @@ fn problems(driver: &Driver) -> Vec<HealthProblem> {
         problems.push(HealthProblem::MissedDeletions { network, member });
     }
     problems
-}
-
-/// Whether a member is known to be alive. Until its name has arrived, it is only assumed to be alive.
-pub(crate) fn is_live(info: &MemberInfo) -> bool {
-    info.state == MemberState::Alive && info.name.is_some()
 }

@@ -17,8 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     catch_up::{CATCH_UP_INTERVAL, Witnesses},
     db::{ChangeError, NetDb},
-    driver::SyncError,
-    health::is_live,
+    driver::{SyncError, is_live},
     reply::Stopped,
     storage::StorageError,
     table::Table,

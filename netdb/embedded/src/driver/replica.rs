@@ -5,12 +5,12 @@ use std::{
     net::SocketAddr,
 };
 
-use netdb_core::node::MemberState;
+use netdb_core::node::{MemberInfo, MemberState};
 use netdb_gossip_core::{identity::NodeId, token::Token};
 use tokio::sync::oneshot;
 
 use super::Driver;
-use crate::{Name, NetworkInfo, health::is_live, ip_version::IpVersion};
+use crate::{Name, NetworkInfo, ip_version::IpVersion};
 
 /// Why an entry of a replica's peer list was not reached. The replica keeps retrying.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -91,6 +91,11 @@ impl ReplicaState {
             _discovery: discovery,
         }
     }
+}
+
+/// Whether a member is known to be alive. Until its name has arrived, it is only assumed to be alive.
+pub(crate) fn is_live(info: &MemberInfo) -> bool {
+    info.state == MemberState::Alive && info.name.is_some()
 }
 
 impl Driver {

@@ -32,9 +32,8 @@ use crate::{
     catch_up::{CATCH_UP_INTERVAL, Witnesses},
     clock::wall,
     db::{NetDb, Shared},
-    driver::{Driver, PeerError},
+    driver::{Driver, PeerError, is_live},
     entropy,
-    health::is_live,
     ip_version::preferred_address,
     reply::Stopped,
 };
