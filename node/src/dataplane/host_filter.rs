@@ -12,7 +12,7 @@ use netnode_plan::host::{
     reconcile::{Action, plan_filters},
 };
 
-/// What the reconciler remembers about the host's ruleset.
+/// The reconciler's cache of the host's ruleset.
 #[derive(Debug, Default)]
 pub(super) struct HostFilter {
     /// The result of the last read.

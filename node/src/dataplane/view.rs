@@ -12,7 +12,7 @@ use netnode_plan::host::{
 
 use super::rejections::is_race;
 
-/// If more changes of links fail at once, the cache is read anew.
+/// If more link changes fail in one round, all namespaces are read again.
 const MAX_LOCAL_FAILURES: usize = 64;
 
 /// A cache of the kernel's network namespaces and their links.

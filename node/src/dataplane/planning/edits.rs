@@ -49,9 +49,9 @@ pub(crate) enum Edit {
 /// Which default route and egress link a replaced endpoint gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Egress {
-    /// Those in the edit.
+    /// The route and link in the edit.
     Given,
-    /// Those that it has when the edit is applied. A concurrent edit of the same container may have moved them.
+    /// The endpoint's current route and link, which a concurrent edit of the same container may have moved.
     Current,
 }
 

@@ -53,7 +53,7 @@ pub(super) struct Step {
     pub(super) run: Option<String>,
     /// A path of the control API, for a `GET` request to time.
     pub(super) get: Option<String>,
-    /// What to do with the daemon of `a` before the shell line. This is timed too.
+    /// An action on the daemon of `a` that precedes the shell line, and is timed with it.
     pub(super) daemon: Option<DaemonAction>,
     /// The routes of the control API that the step calls, separated by commas. A route is listed for one row only.
     pub(super) routes: String,
