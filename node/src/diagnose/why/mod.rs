@@ -212,7 +212,10 @@ async fn check(
     } else {
         match Box::pin(source::find(&cluster, request, &to)).await? {
             Ok(source) => {
-                let steps = container::check(&cluster, &source, &to, is_forwarded).await?;
+                let mut steps = container::check(&cluster, &source, &to, is_forwarded).await?;
+                if steps.iter().any(Step::is_failure) {
+                    steps = Box::pin(source.explain_exit(&cluster, &to)).await.unwrap_or(steps);
+                }
                 Progress::Done([steps, placed::check_files(&cluster, source.project())].concat())
             }
             Err(progress) => progress,

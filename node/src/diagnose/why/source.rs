@@ -36,11 +36,33 @@ pub(super) struct Source {
     pub(super) members: Vec<Member>,
     /// The names of the container's networks, formatted for display.
     pub(super) networks: String,
+    /// The names of the container's services.
+    services: Vec<String>,
     /// The diagnostic steps about the source container, which begin the explanation.
     pub(super) steps: Vec<Step>,
 }
 
 impl Source {
+    /// If the container has ended since it was listed, returns the explanation that replaces its failed checks.
+    pub(super) async fn explain_exit(
+        &self,
+        cluster: &Cluster,
+        to: &Destination,
+    ) -> Option<Vec<Step>> {
+        if self.locals.iter().any(|it| !cluster.context.endpoints_in(&it.netns).is_empty()) {
+            return None;
+        }
+        for service in &self.services {
+            let client = (service.as_str(), Some(cluster.own));
+            if let Some(steps) = absent_client::check_service(cluster, client, to).await {
+                return Some(steps);
+            }
+        }
+        Some(vec![
+            Reason::NotRunning.fail("source", format!("{} stopped during the check", self.name)),
+        ])
+    }
+
     /// Whether all of the container's networks are internal.
     pub(super) fn is_internal(&self, cluster: &Cluster) -> bool {
         self.locals
@@ -234,7 +256,8 @@ fn local_source(cluster: &Cluster, found: &Container) -> Result<Source, Progress
     steps.extend(all.iter().any(|it| it.endpoint.policy.pending).then(|| policy::pending(&name)));
     let members = all.iter().filter_map(|it| Member::new(&it.endpoint)).collect();
     let locals = cluster.context.endpoints_in(netns);
-    Ok(Source { name, namespace, locals, members, networks, steps })
+    let services = found.endpoint.policy.services.clone();
+    Ok(Source { name, namespace, locals, members, networks, services, steps })
 }
 
 /// Warns about a client that runs only for the moment.
