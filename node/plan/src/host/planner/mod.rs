@@ -401,6 +401,16 @@ impl Planner {
 
     /// Replaces the host's configuration.
     pub fn handle_host(&mut self, host: Host) {
+        // Every container of Docker adds a link, but links matter only as the parents of networks.
+        if self.host.links != host.links {
+            self.host.links.clone_from(&host.links);
+            for id in self.networks.keys() {
+                if self.catalog.get(*id).is_some_and(|it| it.record.options.parent.is_some()) {
+                    self.outdated.networks.insert(*id);
+                    self.stale = true;
+                }
+            }
+        }
         self.outdated.all |= self.host != host;
         self.stale |= self.host != host;
         self.host = host;

@@ -21,6 +21,7 @@ enum Input {
     HostState { node: u8, state: OwnerState },
     Services(bool),
     Mtu(u32),
+    Link { name: &'static str, mtu: Option<u32> },
     FiltersBridges(bool),
     Heard,
     Settled,
@@ -51,6 +52,8 @@ fn inputs() -> impl Strategy<Value = Vec<(Input, bool)>> {
         ),
         1 => (proptest::option::of(5000..5002_u32), bool())
             .prop_map(|(web_vni, has_gateway)| Input::Catalog { web_vni, has_gateway }),
+        2 => (proptest::sample::select(&["eth0", "eth0.41", "veth1"][..]), proptest::option::of(1400..1402_u32))
+            .prop_map(|(name, mtu)| Input::Link { name, mtu }),
         1 => prop_oneof![
             bool().prop_map(Input::Services),
             (1400..1402_u32).prop_map(Input::Mtu),
@@ -165,6 +168,12 @@ impl Input {
                 planner.handle_services(if any { services() } else { Arc::default() });
             }
             Self::Mtu(uplink_mtu) => planner.handle_host(Host { uplink_mtu, ..host() }),
+            Self::Link { name, mtu } => {
+                let mut host = planner.host().clone();
+                host.links.retain(|link, _| link.as_str() != name);
+                host.links.extend(mtu.map(|mtu| (name.parse().unwrap(), mtu)));
+                planner.handle_host(host);
+            }
             Self::FiltersBridges(filters_bridges) => {
                 let bridge_tracking = Some(if filters_bridges {
                     BridgeTracking::Netfilter
@@ -244,6 +253,15 @@ fn adding_an_endpoint_reuses_the_plans_of_other_endpoints() {
     assert_eq!(links.count(), 5, "two veth pairs, and the gateway's bridge");
     let filters = now.firewalls.changes_since(&before.firewalls);
     assert_eq!(filters.len(), 3, "those of the container, its network and the host");
+}
+
+#[test]
+fn the_link_of_an_unrelated_container_needs_no_plan() {
+    let mut planner = planner();
+    planner.handle_locals(Arc::new([(id(1), local(WEB, 1))].into()));
+    planner.plan(&Busy::new());
+    Input::Link { name: "veth1", mtu: Some(1500) }.happen(&mut planner);
+    assert!(!planner.stale && !planner.outdated.all);
 }
 
 #[test]
