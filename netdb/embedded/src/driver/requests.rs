@@ -157,7 +157,7 @@ impl Driver {
     }
 
     pub(crate) fn is_attached(&self, network: &Name) -> bool {
-        self.node.networks().iter().any(|info| info.name == *network)
+        self.node.network(network).is_some()
     }
 
     /// Answers once the network's tables are in sync.

@@ -91,6 +91,8 @@ pub struct Services {
     entries: CowMap<ServiceId, Listed>,
     /// An index of `entries` by network.
     by_network: CowMap<(NetworkId, ServiceId), Listed>,
+    /// The `entries` that publish a port in any mode, or have a health check port.
+    with_ports: CowMap<ServiceId, Listed>,
     /// The index of the names, virtual IPs and ports that services use. In a conflict, the older service wins.
     claims: Claims<Claim, u64, ServiceId>,
 }
@@ -114,6 +116,7 @@ impl Services {
         let others = self.claims.replace(id, &before.unwrap_or_default(), now);
         if let Some(network) = network {
             self.by_network.remove(&(network, id));
+            self.with_ports.remove(&id);
         }
         match row {
             Some(record) => self.put(id, record),
@@ -130,6 +133,9 @@ impl Services {
         let conflicts = self.claims.conflicts(Some(id), claims(&record));
         let listed = Arc::new(Listed { record, conflicts });
         self.by_network.insert_shared((listed.record.network, id), Arc::clone(&listed));
+        if !listed.record.ports.is_empty() || listed.record.health().is_some() {
+            self.with_ports.insert_shared(id, Arc::clone(&listed));
+        }
         self.entries.insert_shared(id, listed);
     }
 
@@ -180,10 +186,10 @@ impl Services {
 
     /// The services that publish a port in any mode, or have a health check port.
     pub fn with_ports(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
-        self.iter().filter(|(_, it)| !it.record.ports.is_empty() || it.record.health().is_some())
+        self.with_ports.iter().map(|(id, listed)| (*id, listed))
     }
 
-    /// The services that have ingress ports or a health check port. Unlike [`Self::with_ports`], this uses an index.
+    /// The services that have ingress ports or a health check port.
     pub fn in_mesh(&self) -> impl Iterator<Item = (ServiceId, &Listed)> {
         let ids = self.claims.claimants_from(&Key::Ports(Protocol::Tcp));
         ids.into_iter().filter_map(|id| Some((id, self.get(id)?)))
