@@ -28,11 +28,16 @@ impl Endpoints {
             (self.planning.watch(), BTreeSet::new(), None);
         loop {
             let is_new = |it: &Arc<EndpointsSnapshot>| {
-                it.settled && plan.as_ref().is_none_or(|plan| !Arc::ptr_eq(plan, &it.desired))
+                plan.as_ref().is_none_or(|plan| !Arc::ptr_eq(plan, &it.desired))
             };
             let snapshot = Arc::clone(&*snapshots.wait_for(is_new).await.map_err(|_| Stopped)?);
             let restricted = restricted(&snapshot);
-            self.track_open_connections(&restricted - &examined).await;
+            let new = &restricted - &examined;
+            if !new.is_empty() {
+                let applied = snapshots.wait_for(|it| it.has_settled_since(snapshot.settlements));
+                applied.await.map_err(|_| Stopped)?;
+                self.track_open_connections(new).await;
+            }
             (examined, plan) = (restricted, Some(Arc::clone(&snapshot.desired)));
         }
     }
