@@ -272,6 +272,14 @@ fn the_only_running_peer_is_declared_down_after_one_suspicion_timeout() {
 }
 
 #[test]
+fn further_failed_probes_dont_extend_a_long_suspicion() {
+    let mut net = Net::joined(Config { suspicion: 20 * SECOND, ..Config::lan() }, 2, 1);
+    net.nodes[1].up = false;
+    net.until(2 * SECOND, "suspected", |net| net.agree(&[0], &[1], MemberState::Suspect));
+    net.until(21 * SECOND, "down", |net| net.agree(&[0], &[1], MemberState::Down));
+}
+
+#[test]
 fn short_pauses_and_packet_loss_are_no_worse_for_two_nodes_than_for_three() {
     let [three, pairs @ ..] = [lan(3, 1), pair(2), pair(3)].map(|mut net| {
         net.loss_percent = 30;

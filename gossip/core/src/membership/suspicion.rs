@@ -49,8 +49,13 @@ impl Membership {
     /// Marks `id` as suspect after a local probe failed.
     pub(super) fn mark_suspect(&mut self, now: Time, id: NodeId) {
         let Some(known) = self.view.get(id).copied() else { return };
+        let running = self.suspicions.running.get(&id);
+        let has_accused =
+            running.is_some_and(|it| it.accuser && it.incarnation == known.incarnation);
         match known.state {
             MemberState::Down => {}
+            // Random probes also go to suspects, and their failures must not postpone the verdict.
+            MemberState::Suspect if has_accused => {}
             // Another node already suspects the member, and this node's own probe has failed too. Switch to the shorter
             // timeout that applies to the node that raises a suspicion.
             MemberState::Suspect => self.arm_suspicion_timer(now, id, known.incarnation, true),
