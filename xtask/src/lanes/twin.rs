@@ -77,5 +77,6 @@ fn play(files: &Path, programs: &Binaries, seed: u64, steps: usize) -> Result<()
         let played = round.play(&mut site).with_context(|| format!("{round:?}"));
         played.inspect_err(|error| println!("seed {seed}: {error:#}\n{}", site.describe()))?;
     }
-    Ok(())
+    checks::stopped_docker_stays_stopped(&site.a)?;
+    checks::docker_may_bind_its_own_socket(&site.a)
 }

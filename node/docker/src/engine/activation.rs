@@ -6,56 +6,83 @@
 use std::{
     collections::BTreeSet,
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::Mutex,
-    time::{Duration, Instant},
 };
 
 use netnode_runtime::lock;
 
 /// The name of the engine's process.
 const DOCKERD_PROCESS_NAME: &str = "dockerd";
-/// The time allowed for Docker to shut down. A connection made during shutdown stays queued and starts Docker
-/// again.
-const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 /// The flag of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
 const LISTENING_FLAG: &str = "00010000";
+const SYSTEMD_PID: u32 = 1;
 
-/// The time at which the connection to Docker was last lost, and the PIDs of the `dockerd` processes at that time.
+/// The last engine that was found to listen on Docker's socket.
 #[derive(Debug, Default)]
-pub(super) struct LastDisconnect(Mutex<Option<(BTreeSet<u32>, Instant)>>);
+pub(super) struct Listener(Mutex<Option<Descriptor>>);
 
-impl LastDisconnect {
-    /// Records the end of the event stream, which stays open for as long as Docker runs.
-    pub(super) fn record(&self) {
-        *lock(&self.0) = Some((dockerd_pids(), Instant::now()));
-    }
+/// A socket that a process has open.
+#[derive(Debug)]
+struct Descriptor {
+    pid: u32,
+    /// The descriptor's link in `/proc`.
+    link: PathBuf,
+    /// The target of that link.
+    socket: PathBuf,
+}
 
-    /// Whether connecting to the socket would start an engine.
-    pub(super) fn would_start(&self, socket: &Path) -> bool {
-        if !is_socket_activated(socket) {
+impl Listener {
+    /// Whether connecting to the socket would start an engine. `is_up` means that the event stream is open.
+    ///
+    /// An engine closes its socket before it stops its containers, while the event stream stays open. A connection from
+    /// then on stays queued, and starts Docker again.
+    pub(super) fn would_start(&self, path: &Path, is_up: bool) -> bool {
+        let mut known = lock(&self.0);
+        if known.as_ref().map_or(is_up, Descriptor::is_open) {
             return false;
         }
-        let last_disconnect = lock(&self.0);
-        let stopping = last_disconnect.as_ref().filter(|(_, at)| at.elapsed() < STOP_TIMEOUT);
-        dockerd_pids().iter().all(|engine| stopping.is_some_and(|(old, _)| old.contains(engine)))
+        let sockets = listening_sockets(path);
+        if Descriptor::find(SYSTEMD_PID, &sockets).is_none() {
+            *known = None;
+            return false;
+        }
+        let engines = dockerd_pids();
+        if let Some(found) = engines.iter().find_map(|pid| Descriptor::find(*pid, &sockets)) {
+            *known = Some(found);
+            return false;
+        }
+        // An engine that never had the socket may be behind a proxy, so only the known engine counts as stopping.
+        known.take_if(|it| !engines.contains(&it.pid));
+        known.is_some() || engines.is_empty()
     }
 }
 
-/// Whether PID 1 is listening on this socket.
-fn is_socket_activated(socket: &Path) -> bool {
-    let Ok(socket) = fs::canonicalize(socket) else { return false };
+impl Descriptor {
+    fn find(pid: u32, sockets: &[PathBuf]) -> Option<Self> {
+        fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().find_map(|entry| {
+            let socket = fs::read_link(entry.path()).ok().filter(|it| sockets.contains(it))?;
+            Some(Self { pid, link: entry.path(), socket })
+        })
+    }
+
+    fn is_open(&self) -> bool {
+        fs::read_link(&self.link).is_ok_and(|target| target == self.socket)
+    }
+}
+
+/// The names in `/proc` of the sockets that were bound to `path`. An engine with `-H unix://` replaces systemd's socket,
+/// and both are listed then.
+fn listening_sockets(path: &Path) -> Vec<PathBuf> {
+    let Ok(wanted) = fs::canonicalize(path) else { return Vec::new() };
     let all = fs::read_to_string("/proc/net/unix").unwrap_or_default();
-    let inode = all.lines().find_map(|line| {
+    let found = all.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(3);
         let (flags, inode, path) = (fields.next()?, fields.nth(2)?, fields.next()?);
-        (flags == LISTENING_FLAG && fs::canonicalize(path).is_ok_and(|path| path == socket))
-            .then_some(inode)
+        (flags == LISTENING_FLAG && fs::canonicalize(path).is_ok_and(|path| path == wanted))
+            .then(|| format!("socket:[{inode}]").into())
     });
-    let Some(inode) = inode else { return false };
-    let link = format!("socket:[{inode}]");
-    let files = fs::read_dir("/proc/1/fd").into_iter().flatten().flatten();
-    files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|to| to == Path::new(&link)))
+    found.collect()
 }
 
 /// The `dockerd` process in our own network namespace, which excludes Docker-in-Docker and rootless engines.

@@ -18,7 +18,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use activation::LastDisconnect;
+use activation::Listener;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Full};
 use hyper::{Method, Response, StatusCode, body::Incoming};
@@ -84,7 +84,7 @@ pub(crate) struct Engine {
     is_up: AtomicBool,
     /// Whether Docker has activated the plugin since the event stream was last opened. Each engine does that once.
     is_activated: AtomicBool,
-    last_disconnect: LastDisconnect,
+    listener: Listener,
     /// The running engine's DNS settings, once they have been read.
     dns: Mutex<Option<DnsSettings>>,
     /// The folder that contains the containers' folders, once it has been found.
@@ -296,7 +296,6 @@ impl Engine {
 
     /// Records that the event stream has ended.
     pub(crate) fn record_disconnect(&self) {
-        self.last_disconnect.record();
         *lock(&self.dns) = None;
         self.is_up.store(false, Ordering::Relaxed);
     }
@@ -323,7 +322,7 @@ impl Engine {
         body: Option<Vec<u8>>,
     ) -> Result<Incoming, EngineError> {
         let unreachable = |error| EngineError::Unreachable { socket: self.socket.clone(), error };
-        if !self.is_up.load(Ordering::Relaxed) && self.last_disconnect.would_start(&self.socket) {
+        if self.listener.would_start(&self.socket, self.is_up.load(Ordering::Relaxed)) {
             return Err(unreachable(io::Error::other(
                 "Docker is stopped, and connecting to its socket would start it",
             )));

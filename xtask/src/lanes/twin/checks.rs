@@ -52,6 +52,28 @@ pub(super) fn recovers(site: &Site) -> Result<()> {
     Ok(())
 }
 
+/// Checks that netnode doesn't start Docker through `docker.socket`, either while Docker stops its containers or later.
+pub(super) fn stopped_docker_stays_stopped(host: &Host) -> Result<()> {
+    let state = host.run(
+        "systemctl is-active --quiet docker.socket && systemctl stop docker.service &&
+        { netdbctl doctor >/dev/null; systemctl show --value --property ActiveState docker.service; }",
+    )?;
+    ensure!(state.trim() == "inactive", "after `systemctl stop`, Docker is {state}");
+    Ok(())
+}
+
+/// Checks that netnode uses an engine that replaces the socket of `docker.socket`, as the usual override for a TCP port does.
+pub(super) fn docker_may_bind_its_own_socket(host: &Host) -> Result<()> {
+    host.run(
+        "mkdir -p /run/systemd/system/docker.service.d && cd /run/systemd/system/docker.service.d &&
+        printf '[Service]\\nExecStart=\\nExecStart=dockerd -H unix:///var/run/docker.sock\\n' >own.conf &&
+        systemctl daemon-reload && systemctl start docker",
+    )?;
+    let run =
+        format!("docker run --rm --network {}_default busybox nslookup -type=a db.", NETNODE.name);
+    eventually(RECOVERY_TIME, || host.run(&run)).map(drop)
+}
+
 /// Checks that the running containers keep their names and connections while netnode is down.
 pub(super) fn survives(site: &Site) -> Result<()> {
     eventually(RECOVERY_TIME, || {
