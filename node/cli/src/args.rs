@@ -407,7 +407,7 @@ pub(crate) enum Scope {
     Attach {
         /// Network name
         network: String,
-        /// Wait until the tables are in sync
+        /// Wait until the tables are in sync, and fail if only a host that is down may have the rows
         #[arg(long)]
         wait: bool,
         #[command(flatten)]

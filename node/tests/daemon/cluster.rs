@@ -1,5 +1,6 @@
 //! Two hosts: joining, seeing each other's rows, leaving.
 
+use netdb_tests::blocking::use_fast_detection;
 use serde_json::Value;
 
 use netdb_tests::command::Ended;
@@ -41,6 +42,20 @@ fn a_second_node_joins_sees_rows_and_leaves() {
     let again = two.netnode(&[]);
     assert_eq!(again.code, Some(1));
     assert!(again.stderr.contains("does not belong to a cluster"), "{}", again.stderr);
+}
+
+#[test]
+fn a_first_attach_is_not_called_in_sync_while_the_host_with_the_rows_is_down() {
+    use_fast_detection();
+    let mut one = Host::attached("one");
+    one.ok("table create blue t k 1 --lifetime cluster");
+    let two = Host::joined("two", &one);
+    one.stop();
+    until("the host is down", || !two.ok("members").contains("one\talive"));
+    let attached = two.ctl("scope attach blue --wait");
+    assert!(attached.code == 1 && attached.err.contains("host one is down"), "{}", attached.err);
+    one.start(&[]);
+    until("the row arrives", || two.ctl("table get blue t k --lifetime cluster").code == 0);
 }
 
 #[test]

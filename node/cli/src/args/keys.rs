@@ -16,7 +16,7 @@ pub(crate) enum Keys {
     /// Replace the cluster key on all hosts
     #[command(after_help = help::KEYS)]
     Rotate {
-        /// Wait until every running host uses the new key
+        /// Wait until every running host uses the new key, which takes about a minute
         #[arg(long)]
         wait: bool,
         #[command(flatten)]

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use netnode_api::{client::Client, node::Scopes as Lists};
+use netnode_api::{
+    client::Client,
+    node::{MemberState, Scope as Replica, Scopes as Lists},
+};
 use serde_json::json;
 
 use super::{node::print_members, print_json, print_json_line, sync_state_cell};
@@ -111,8 +114,11 @@ async fn attach(
     loop {
         let networks = client.scopes().await?;
         match networks.attached.iter().find(|other| other.name == scope) {
-            Some(found) if found.synced && json => return print_json(io, found),
             Some(found) if found.synced => {
+                check_absent_hosts(client, network, found).await?;
+                if json {
+                    return print_json(io, found);
+                }
                 return Ok(writeln!(io.out, "in sync: {} rows", found.entries)?);
             }
             Some(found) if found.aside > 0 => {
@@ -131,6 +137,25 @@ async fn attach(
             }
         }
     }
+}
+
+/// Fails if a new replica is in sync only because it has no peer, while a host that may have the rows is down.
+async fn check_absent_hosts(
+    client: &Client,
+    network: &str,
+    replica: &Replica,
+) -> Result<(), Failure> {
+    if replica.peers + replica.entries + replica.tombstones > 0 {
+        return Ok(());
+    }
+    let members = client.members().await?;
+    let is_absent = |state| !matches!(state, MemberState::Alive | MemberState::Left);
+    let Some(absent) = members.iter().find(|it| is_absent(it.state)) else { return Ok(()) };
+    let host = text::escaped(absent.name.as_deref().unwrap_or(text::short_id(&absent.id)));
+    Err(Failure::Failed(format!(
+        "the rows of network {network} may be missing: no running host has them, and host {host} is down. This host stays \
+         attached, and gets the rows when that host returns. If the network is new, you can use it now"
+    )))
 }
 
 pub(super) async fn complete(
