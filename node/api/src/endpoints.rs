@@ -1,6 +1,6 @@
 //! Request and response types for endpoints, which attach sandboxes to networks.
 
-use std::ops::RangeInclusive;
+use std::{net::IpAddr, ops::RangeInclusive};
 
 use ipnet::IpNet;
 use netnode_values::{BackendState, Health, published::Published};
@@ -182,6 +182,9 @@ pub struct DockerPorts {
     pub published: Vec<String>,
     /// Whether Docker publishes no further ports. Until then, Docker's proxy can't connect to a restricted port.
     pub is_complete: bool,
+    /// The container's addresses on Docker's own networks, to which the host may forward the packets of other machines.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<IpAddr>,
 }
 
 /// What a container needs before its process starts. If its network namespace exists, the request returns when the

@@ -251,7 +251,8 @@ fn parse_changes(wanted: ChangeEndpoint) -> Result<EndpointChanges, ApiError> {
 fn parse_docker_ports(wanted: DockerPorts) -> Result<access::DockerPorts, ApiError> {
     let published = wanted.published.into_iter().map(|it| it.parse::<Published>().map_err(invalid));
     let published = published.collect::<Result<_, _>>()?;
-    Ok(access::DockerPorts { published, is_complete: wanted.is_complete })
+    let addresses = wanted.addresses.into_iter().collect();
+    Ok(access::DockerPorts { published, is_complete: wanted.is_complete, addresses })
 }
 
 /// Validates an endpoint key, which is the caller's own ID for the endpoint.

@@ -270,7 +270,7 @@ fn dockers_proxy_relays_only_the_host_and_the_clients_that_the_rules_allow() {
         let others = (10_000..10_600).map(|port| format!("{port}:81/udp"));
         let published = others.chain(["8080:80/udp".into(), "8080:80".into()]).collect();
         ChangeEndpoint {
-            docker_ports: Some(DockerPorts { published, is_complete }),
+            docker_ports: Some(DockerPorts { published, is_complete, ..DockerPorts::default() }),
             ..ChangeEndpoint::default()
         }
     };

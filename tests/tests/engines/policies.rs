@@ -51,6 +51,7 @@ async fn policies_apply_from_the_first_packet() {
         check_power_cut(a, n1).await;
         n2.start().await.unwrap();
     }
+    check_route_to_bridge(a, b).await;
     Box::pin(check_truth_table([a, b], n2)).await;
 }
 
@@ -157,6 +158,34 @@ async fn check_second_network(machine: &Machine, node: &Node) {
     machine.docker(&[&CREATE[..], &flags].concat()).await.unwrap();
     wait_gap(node, "the label netnode.allow of network labelled has no effect").await;
     machine.docker(&["network", "rm", "labelled"]).await.unwrap();
+}
+
+/// Checks a restricted container that is also on its project's bridge, for a machine with a route to that bridge.
+async fn check_route_to_bridge(machine: &Machine, neighbour: &Machine) {
+    const PROJECT: &str = "--label com.docker.compose.project=shop";
+    let script = format!(
+        "docker network create {PROJECT} --subnet 172.30.9.0/24 side &&
+        docker create --name till --network side --ip 172.30.9.9 -p 8080:80 -p 8081:81 {PROJECT} \
+            --label com.docker.compose.oneoff=False --label com.docker.compose.service=till \
+            --label netnode.allow=project,any:81 {IMAGE} sh -c 'httpd -p 81; exec httpd -f -p 80' &&
+        docker network connect plain till && docker start till && iptables -I DOCKER-USER -d 172.30.9.9 -j ACCEPT"
+    );
+    machine.shell(&script).await.unwrap();
+    neighbour.shell("ip route add 172.30.9.0/24 via 192.0.2.1").await.unwrap();
+    let connect = |port| format!("nc -w 2 172.30.9.9 {port} -e true");
+    let is_open = async |port| neighbour.shell(&format!("busybox {}", connect(port))).await.is_ok();
+    // Docker 28 drops such packets itself.
+    if !machine.shell("iptables -t raw -S").await.unwrap().contains("172.30.9.9") {
+        until("only the public port is open", async || {
+            ensure!(is_open(81).await && !is_open(80).await && is_open(81).await);
+            Ok(())
+        })
+        .await
+        .unwrap();
+    }
+    let script = format!("docker run --rm --network side {IMAGE} {}", connect(80));
+    machine.shell(&format!("{script} && busybox {}", connect(80))).await.unwrap();
+    machine.shell("docker rm --force till && docker network rm side").await.unwrap();
 }
 
 async fn check_power_cut(machine: &mut Machine, node: &mut Node) {

@@ -93,9 +93,15 @@ impl Policies {
         let remembered = self.remember_rules(env, id, &config.labels, &policy).await;
         add_name(env, &mut policy, (name, &config.labels), endpoint).await?;
         let bound: Vec<_> = ListedPort::all(&network_settings.ports).collect();
+        let mut ports = exposure::docker_ports(&bound);
+        for on in network_settings.networks.values() {
+            if env.state.network(&on.network_id).is_none() {
+                ports.addresses.extend(on.addresses());
+            }
+        }
         let change = ChangeEndpoint {
             policy: Some(policy).filter(|policy| *policy != endpoint.policy),
-            docker_ports: Some(exposure::docker_ports(&bound)),
+            docker_ports: Some(ports),
             ..ChangeEndpoint::default()
         };
         ignore_not_found(env.node.change_endpoint(key, &change).await)?;

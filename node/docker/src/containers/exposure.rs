@@ -45,7 +45,7 @@ pub(crate) fn docker_ports(all: &[ListedPort]) -> DockerPorts {
             published.push(range.to_string());
         }
     }
-    DockerPorts { published, is_complete: !all.iter().any(is_unchosen) }
+    DockerPorts { published, is_complete: !all.iter().any(is_unchosen), addresses: Vec::new() }
 }
 
 /// Fails if the container belongs to a new service, and its labels have a gap. `requested` are the ports from `ports:`.

@@ -1,6 +1,7 @@
 //! The published ports to which ingress rules apply.
 
 use alloc::{collections::BTreeSet, vec::Vec};
+use core::net::IpAddr;
 
 use netnode_values::published::Published;
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,9 @@ pub struct DockerPorts {
     /// Whether Docker publishes no further ports.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub is_complete: bool,
+    /// The container's addresses on Docker's own networks.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 impl CoveredPorts {
@@ -57,6 +61,7 @@ impl DockerPorts {
     /// Merges in the ports that were reported for another endpoint of the same container.
     pub(crate) fn add(&mut self, other: &Self) {
         self.is_complete |= other.is_complete;
+        self.addresses.extend(&other.addresses);
         self.published.extend(other.published.iter().cloned());
         self.published.sort();
         self.published.dedup();

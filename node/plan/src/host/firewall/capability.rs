@@ -109,7 +109,7 @@ fn host_access(link: &LinkName, egress: &str) -> HostAccess {
         covered: ingress.as_ref().map_or_default(|it| CoveredPorts::new(it, true)),
         docker_ports: DockerPorts {
             published: "8080:80".parse().into_iter().collect(),
-            is_complete: false,
+            ..DockerPorts::default()
         },
         ingress: ingress.map(|rules| (ENDPOINT, rules)),
         egress: Rules::parse([egress]).map(|rules| (ENDPOINT, rules)),

@@ -4,7 +4,7 @@
 //! | map | key | chain |
 //! | --- | --- | --- |
 //! | `egress-v4` | the client's address | `egress-ID` |
-//! | `inbound-v4` | the server's address after DNAT, for forwarded packets | `inbound-ID` |
+//! | `inbound-v4` | the server's address after DNAT, for forwarded packets | `inbound-ID`, or `routed-ID` on one of Docker's own bridges |
 //! | `proxied-v4` | the server's address on Docker's bridge, while Docker's ports are unknown | `proxied-ID` |
 
 use alloc::{format, vec, vec::Vec};
@@ -15,7 +15,7 @@ use ipnet::IpNet;
 use super::{
     DOCKER_GATEWAY_BRIDGE, HostAccess, HostBridge, HostPort,
     ports::{ADDRESSES_SET, render_addresses},
-    rules::{self, EGRESS_CHAIN_PREFIX, HOST_SET, match_untranslated},
+    rules::{self, EGRESS_CHAIN_PREFIX, HOST_SET, match_block, match_untranslated},
 };
 use crate::{
     host::firewall::{
@@ -57,6 +57,8 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
         }
         if let Some((id, allowed)) = &container.ingress {
             rules::render_inbound(*id, container, allowed, access, table);
+            let routed = access.on_docker_bridges(container).map(|(at, _)| at);
+            add_jumps(table, INBOUND_MAP, routed, &format!("routed-{id}"));
             add_jumps(table, INBOUND_MAP, container.addresses(), &format!("inbound-{id}"));
             let is_open = |port: &&HostPort| {
                 port.bridge == HostBridge::Docker && !container.docker_ports.is_complete
@@ -68,10 +70,10 @@ pub(super) fn render(access: &HostAccess, firewall: &HostFirewall, table: &mut T
             }
         }
     }
-    render_chains(firewall, table);
+    render_chains(access, firewall, table);
 }
 
-fn render_chains(firewall: &HostFirewall, table: &mut Table) {
+fn render_chains(access: &HostAccess, firewall: &HostFirewall, table: &mut Table) {
     let dispatch = |map, end: fn(Family) -> Ct| {
         Family::BOTH.map(|of| {
             vec![Expr::Ct(end(of), FIRST), Expr::Dispatch { map: set_name(map, of), key: FIRST }]
@@ -105,7 +107,7 @@ fn render_chains(firewall: &HostFirewall, table: &mut Table) {
             rule(&[family(of), in_set(end, &set_name(ADDRESSES_SET, of))], Verdict::Drop)
         })
     };
-    let source = source_rules(firewall);
+    let source = source_rules(access, firewall);
     table.add_chain("access-source", chain(Kind::Filter, Hook::Prerouting, PRIORITY, source));
     table.add_chain("access-forward", chain(Kind::Filter, Hook::Forward, PRIORITY, forward));
     table.add_chain("access-input", chain(Kind::Filter, Hook::Input, PRIORITY, input));
@@ -133,19 +135,22 @@ fn bypass_rules(firewall: &HostFirewall) -> Vec<Rule> {
     rules
 }
 
-/// Drops new connections with a forged source address, which could pass for an allowed client of a published port.
-/// Before Linux 5.19, the reverse path can be checked only at the prerouting hook.
-fn source_rules(firewall: &HostFirewall) -> Vec<Rule> {
+/// Drops new connections with a forged source address, which could pass for an allowed client of a published port, or
+/// for a neighbour on one of Docker's bridges. Before Linux 5.19, the reverse path can be checked only at the prerouting hook.
+fn source_rules(access: &HostAccess, firewall: &HostFirewall) -> Vec<Rule> {
     let gateways =
         firewall.isolating.iter().map(link).chain([encode_link_name(DOCKER_GATEWAY_BRIDGE)]);
-    let drop_forged = |gateway| {
+    let gateways = gateways.map(|gateway| vec![Expr::Meta(Meta::InLink, FIRST), equals(gateway)]);
+    let restricted = access.containers.values().filter(|it| it.ingress.is_some());
+    let servers = restricted.flat_map(|it| access.on_docker_bridges(it));
+    let servers = servers.map(|(at, _)| match_block(&at.into(), Ct::Destination));
+    let drop_forged = |selected| {
         let is_first = ct_has(Ct::State, state::NEW | state::INVALID | state::UNTRACKED);
-        let from = vec![Expr::Meta(Meta::InLink, FIRST), equals(gateway)];
         let is_forwarded =
             vec![Expr::DestinationType(FIRST), equals(RTN_UNICAST.to_ne_bytes().into())];
-        rule(&[is_first, from, is_forwarded, match_forged_source().into()], Verdict::Drop)
+        rule(&[is_first, selected, is_forwarded, match_forged_source().into()], Verdict::Drop)
     };
-    gateways.map(drop_forged).collect()
+    gateways.chain(servers).map(drop_forged).collect()
 }
 
 fn add_jumps(table: &mut Table, map: &str, addresses: impl Iterator<Item = IpAddr>, chain: &str) {

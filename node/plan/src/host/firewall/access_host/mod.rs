@@ -106,6 +106,18 @@ impl HostAccess {
         self.containers.values().flat_map(|container| &container.ports)
     }
 
+    /// A container's addresses on Docker's own bridges, each with its subnet. Before Docker 28, any machine with a route to
+    /// such a subnet can connect to the container.
+    fn on_docker_bridges(
+        &self,
+        container: &GuardedContainer,
+    ) -> impl Iterator<Item = (IpAddr, IpNet)> {
+        container.docker_ports.addresses.iter().filter_map(|at| {
+            let subnets = self.host_addresses.iter().filter(|net| net.contains(at));
+            Some((*at, subnets.max_by_key(|net| net.prefix_len())?.trunc()))
+        })
+    }
+
     pub(super) fn render(&self, firewall: &HostFirewall, tables: &mut Tables) {
         ports::render(self, tables.entry(Layer::Bridges).or_default());
         hooks::render(self, firewall, tables.entry(Layer::Packets).or_default());

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `egress-ID`, `egress-lan-ID` | decide outbound connections by their original destination |
 //! | `inbound-ID` | decides forwarded connections, which must come through a published port |
+//! | `routed-ID` | decides the connections that the host forwards to an address on one of Docker's own bridges |
 //! | `proxied-ID` | refuses Docker's proxy while its clients can't be checked |
 //! | `denied-ID`, `denied-published-ID` | count and log; separate, so that the counts survive changes of the rules |
 
@@ -137,12 +138,20 @@ pub(super) fn render_inbound(
     let denied = denied_published(id);
     let deny = |matches| rule(&[matches], Verdict::Goto(denied.clone()));
     let to_ports = |ports| match_ports(ports, Ct::ReplySourcePort);
-    let mut inbound = vec![deny(match_untranslated())];
-    inbound.extend(allow_own(container));
-    inbound.extend(allowed.valid.iter().filter_map(|it| {
+    let mut decide: Vec<_> = allow_own(container).collect();
+    decide.extend(allowed.valid.iter().filter_map(|it| {
         Some(rule(&[to_ports(it.ports), match_client(&it.peer)?], Verdict::Return))
     }));
-    inbound.extend(container.covered.iter().map(to_ports).map(deny));
+    decide.extend(container.covered.iter().map(to_ports).map(deny));
+    let neighbours =
+        host.on_docker_bridges(container).map(|(_, net)| match_block(&net, Ct::Source));
+    let mut exempt: Vec<_> = neighbours.map(|it| rule(&[it], Verdict::Return)).collect();
+    if !exempt.is_empty() {
+        // `docker_ports` decides the connections that Docker has translated.
+        exempt.push(rule(&[ct_has(Ct::Status, status::DNAT)], Verdict::Return));
+        table.add_regular_chain(format!("routed-{id}"), [exempt, decide.clone()].concat());
+    }
+    let inbound = [vec![deny(match_untranslated())], decide].concat();
     table.add_regular_chain(format!("inbound-{id}"), inbound);
     table.add_regular_chain(denied, drop_attempts(id, DeniedPath::Published, host.lacks_log));
 }
