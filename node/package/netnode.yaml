@@ -67,7 +67,7 @@ spec:
       tolerations: [{ operator: Exists }]
       containers:
         - name: netnode
-          image: registry.example/netnode:0.5.0
+          image: registry.example/netnode:0.6.0
           command: [netnode, kubernetes]
           env:
             # The value of kubeadm's --pod-network-cidr. For dual stack, separate two subnets with a comma.
