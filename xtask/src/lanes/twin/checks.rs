@@ -55,8 +55,8 @@ pub(super) fn recovers(site: &Site) -> Result<()> {
 /// Checks that netnode doesn't start Docker through `docker.socket`, either while Docker stops its containers or later.
 pub(super) fn stopped_docker_stays_stopped(host: &Host) -> Result<()> {
     let state = host.run(
-        "systemctl is-active --quiet docker.socket && systemctl stop docker.service &&
-        { netdbctl doctor >/dev/null; systemctl show --value --property ActiveState docker.service; }",
+        "systemctl is-active --quiet docker.socket && systemctl stop docker.service 2>/dev/null &&
+        { netdbctl doctor >/dev/null 2>&1; systemctl show --value --property ActiveState docker.service; }",
     )?;
     ensure!(state.trim() == "inactive", "after `systemctl stop`, Docker is {state}");
     Ok(())
