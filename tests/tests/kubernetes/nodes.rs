@@ -45,13 +45,14 @@ fn a_node_that_missed_a_reinstallation_starts_no_pods_until_it_changes_clusters(
     cluster.lab.wait(CLIENT, &format!("kubectl describe pod two | {fault}"));
     cluster.kubectl("wait node host2 --for condition=NetworkUnavailable --timeout -1s");
     cluster.kubectl("wait node host1 --for condition=NetworkUnavailable=false --timeout 0");
-    cluster.lab.run(2, &format!("netdbctl doctor | {fault}"));
+    let advice = cluster.lab.run(2, &format!("netdbctl doctor | {fault}"));
+    let remedy = advice.split('`').find(|it| it.starts_with("netdbctl leave")).expect(&advice);
     assert_eq!(cluster.field("pod two", ".status.phase"), "Pending");
 
     cluster.kubectl("drain host2 --ignore-daemonsets --force");
     let pod =
         cluster.kubectl("-n kube-system get pod --field-selector spec.nodeName=host2 -o name");
-    cluster.kubectl(&format!("-n kube-system exec {pod} -- netdbctl leave --yes"));
+    cluster.kubectl(&format!("-n kube-system exec {pod} -- {remedy}"));
     cluster.kubectl("uncordon host2");
     cluster.kubectl("wait node host2 --for condition=NetworkUnavailable=false --timeout -1s");
     start_pod(&cluster, "two", 2);
