@@ -4,7 +4,10 @@
 use netdb_tests::image::manifest;
 
 use crate::{
-    cluster::{Cluster, Origin::Pod},
+    cluster::{
+        Cluster,
+        Origin::{Host, Pod},
+    },
     lab::{CLIENT, HostNumber},
 };
 
@@ -98,9 +101,14 @@ fn bad_update_stops_at_the_first_node(cluster: &Cluster) {
 }
 
 fn pod_is_deleted_while_netnode_is_down(cluster: &Cluster) {
+    let has_module = cluster.lab.run(2, "ip -details link show nn-wg").contains("wireguard");
     cluster.kubectl("-n kube-system delete daemonset netnode --cascade=foreground");
     cluster.lab.wait(2, "! netdbctl status");
-    assert_connected(cluster, "one", "two");
+    cluster.assert_reaches(Host(2), &format!("{}:80", cluster.cluster_ip("two", 0)), "two", None);
+    // The userspace tunnel ends with netnode's pod, which is why the guide requires the module.
+    if has_module {
+        assert_connected(cluster, "one", "two");
+    }
     cluster.kubectl("delete pod two");
     cluster.apply(&manifest());
     cluster.wait_for_rollout();
