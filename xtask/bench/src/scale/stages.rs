@@ -63,6 +63,8 @@ impl Run {
         let mut cluster = Cluster::on_hosts(binaries, slice::from_ref(host), LAN_PROFILE).await?;
         let token = cluster.token().to_owned();
         let node = cluster.nodes.first_mut().context("the cluster is empty")?;
+        // The generated hosts don't speak WireGuard.
+        node.netdbctl(&["wireguard", "off"]).await?.succeeded()?;
         let request = CreateNetwork {
             name: NETWORK.to_owned(),
             driver: "overlay".to_owned(),
