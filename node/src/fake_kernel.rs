@@ -5,7 +5,7 @@ use std::{
     io,
 };
 
-use netnode_kernel::{Failure, Kernel, KernelError};
+use netnode_kernel::{Changed, Failure, Kernel, KernelError};
 use netnode_plan::{
     host::{
         firewall::{Edit, Expr, SeenFirewall},
@@ -29,13 +29,22 @@ pub(crate) struct Fake {
     pub(crate) host_ruleset_reads: u32,
     /// Simulates a kernel that lacks this nftables expression: any transaction that uses it is rejected.
     pub(crate) unsupported: Option<Expr>,
+    /// The next notification about a change by another program.
+    pub(crate) notification: Option<Changed>,
 }
 
 impl Default for Fake {
     fn default() -> Self {
         let mut model = Model::default();
         model.seen.insert(Netns::Host, [].into());
-        Self { model, looks: 0, sandbox_reads: 0, host_ruleset_reads: 0, unsupported: None }
+        Self {
+            model,
+            looks: 0,
+            sandbox_reads: 0,
+            host_ruleset_reads: 0,
+            unsupported: None,
+            notification: None,
+        }
     }
 }
 
@@ -81,8 +90,11 @@ impl Kernel for Fake {
         Ok(())
     }
 
-    async fn changed_by_others(&mut self) {
-        std::future::pending::<()>().await;
+    async fn changed_by_others(&mut self) -> Changed {
+        match self.notification.take() {
+            Some(changed) => changed,
+            None => std::future::pending().await,
+        }
     }
 
     fn act(&mut self, actions: &[Action]) -> Vec<Failure> {

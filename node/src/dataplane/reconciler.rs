@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use netnode_kernel::{Kernel, KernelError};
+use netnode_kernel::{Changed, Kernel, KernelError};
 use netnode_plan::host::desired::Desired;
 use tokio::{
     sync::watch,
@@ -48,7 +48,7 @@ pub struct Comparison {
 /// How much kernel state a comparison reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scan {
-    /// Everything, at startup or after another program has changed our objects.
+    /// Everything, at startup or after another program has changed more than the host's rules.
     All,
     /// The shared namespaces and the next batch of sandboxes.
     NextBatch,
@@ -113,10 +113,14 @@ pub async fn run<K: Kernel + 'static>(
                 }
                 Err(_) => return,
             },
-            () = back.changed_by_others() => {
+            changed = back.changed_by_others() => {
                 (back, comparer) = restore_policies(back, comparer).await;
                 time::sleep(REPAIR_DELAY).await;
-                Scan::All
+                match changed {
+                    // Docker edits the host's rules for each of its networks, which must not cost a read of every sandbox.
+                    Changed::HostRules => Scan::NextBatch,
+                    Changed::Anything => Scan::All,
+                }
             }
             () = time::sleep(pause) => Scan::NextBatch,
             never = heartbeat.respond() => match never {},
@@ -140,7 +144,7 @@ async fn restore_policies<K: Kernel + 'static>(
 mod tests {
     use netnode_plan::{
         host::links::{Kind, Link, Links, Mark, Netns, Wanted},
-        records::{LinkName, NetworkId},
+        records::{EndpointId, LinkName, NetworkId},
     };
     use tokio::sync::mpsc;
 
@@ -172,5 +176,26 @@ mod tests {
         assert_eq!(outcome.recv().await.unwrap().steps, 0);
         drop(wants);
         running.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_foreign_change_to_the_hosts_rules_causes_no_scan_of_all_sandboxes() {
+        for (changed, is_full) in [(Changed::HostRules, false), (Changed::Anything, true)] {
+            let mark = Mark::endpoint(NetworkId([1; 16]), EndpointId([1; 16]));
+            let bridge = Link::new(mark, Kind::Bridge, 1450);
+            let links = Links::from([(LinkName::new("br0").unwrap(), bridge)]);
+            let wanted = Arc::new(Wanted::from([(Netns::Host, links)]).into());
+            let (_wants, receiver) = watch::channel(wanted);
+            let (sender, mut reports) = mpsc::channel(8);
+            let kernel = Fake { notification: Some(changed), ..Fake::default() };
+            let (period, began) = (Duration::from_secs(10), Instant::now());
+            tokio::spawn(run(kernel, receiver, period, Heartbeat::default(), move |it| {
+                let _ = sender.try_send(it.report.unwrap());
+            }));
+            assert!(reports.recv().await.unwrap().is_settled());
+            // Only a full scan lists the endpoints that it has found.
+            assert_eq!(reports.recv().await.unwrap().found_endpoints.len(), usize::from(is_full));
+            assert!(began.elapsed() < period);
+        }
     }
 }

@@ -33,6 +33,7 @@ use super::{
     request_receive_buffer,
     socket::{Socket, read_datagram, split},
 };
+use crate::Changed;
 
 /// `NFNLGRP_NFTABLES` as a bit.
 const NFTABLES_GROUP: u32 = 1 << (7 - 1);
@@ -201,7 +202,10 @@ impl Watches {
     ///
     /// # Errors
     /// Polling the sockets failed.
-    pub(super) async fn changed_by_others(&mut self, namespaces: &Namespaces) -> io::Result<()> {
+    pub(super) async fn changed_by_others(
+        &mut self,
+        namespaces: &Namespaces,
+    ) -> io::Result<Changed> {
         #[allow(
             deprecated,
             reason = "what is owned here stays open; its successor is unsafe to call"
@@ -211,8 +215,8 @@ impl Watches {
             tokio::select! {
                 received = ready.readable() => {
                     let mut received = received?;
-                    if self.drain_all()? {
-                        return Ok(());
+                    if let Some(changed) = self.drain_all()? {
+                        return Ok(changed);
                     }
                     received.clear_ready();
                 }
@@ -221,24 +225,27 @@ impl Watches {
         }
     }
 
-    /// Drains pending notifications, and returns whether any concerns our objects.
-    fn drain_all(&mut self) -> io::Result<bool> {
+    /// Drains pending notifications, and returns which of our objects they concern.
+    fn drain_all(&mut self) -> io::Result<Option<Changed>> {
         let mut received = [EpollEvent::empty(); MAX_EVENTS];
         loop {
             let count = self.epoll.wait(&mut received, EpollTimeout::ZERO)?;
-            let mut is_ours = false;
-            for event in received.iter().take(count) {
-                is_ours |=
-                    self.subscription(event.data()).is_some_and(Subscription::drain_relevant);
-            }
+            let tokens = received.iter().take(count).map(EpollEvent::data);
+            let mut changed = tokens
+                .filter(|token| self.subscription(*token).is_some_and(Subscription::drain_relevant))
+                .map(|token| match token {
+                    NFTABLES_TOKEN | RULES_TOKEN => Changed::HostRules,
+                    _ => Changed::Anything,
+                })
+                .max();
             if let Some(links) = &self.links {
                 // Ignore overflows of the socket buffer, which are frequent on a router with many route changes. The
                 // reconciler's periodic comparison finds any change that was missed.
                 links.drain_with(|received| self.removals.handle(received.unwrap_or_default()));
-                is_ours |= self.removals.take_damaged();
+                changed = changed.max(self.removals.take_damaged().then_some(Changed::Anything));
             }
-            if is_ours || count == 0 {
-                return Ok(is_ours);
+            if changed.is_some() || count == 0 {
+                return Ok(changed);
             }
         }
     }
