@@ -46,7 +46,10 @@ const LIMIT: Duration = Duration::from_hours(2);
 const IDLE_ROW: &str = "idle";
 /// The daemons compare their tables more often for a while after a change, so the idle rate is measured after a delay.
 const IDLE_DELAY: Duration = Duration::from_secs(10);
+/// The window for the idle rate that is subtracted from the rows.
 const IDLE_WINDOW: Duration = Duration::from_secs(8);
+/// The window for idle rates that are compared. Each must contain the tasks that run only once a minute.
+const COMPARED_IDLE_WINDOW: Duration = Duration::from_mins(1);
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -57,7 +60,7 @@ pub(crate) struct Options {
     /// repeated)
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
-    /// Number of rounds to measure; slow rows, and changes while a host is off, get a third of them
+    /// Number of rounds to measure; slow rows, and changes while a host is off, get a third of them, and noisy rows more
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
     /// Seed for the names, the shape of the cluster and the order of the rows [default: from the clock]
@@ -125,13 +128,15 @@ async fn measure(
     let variables = workload::create(&lab, &shape).await?;
     lab.add_empty_hosts(situation.empty_hosts()).await?;
     let mut measured = Measured::default();
+    let mut window = IDLE_WINDOW;
     if situation.is_host_off() {
         if options.selects(IDLE_ROW) {
-            measured.idle_with_all_up = Some(idle_rate(&lab).await?);
+            window = COMPARED_IDLE_WINDOW;
+            measured.idle_with_all_up = Some(idle_rate(&lab, window).await?);
         }
         lab.power_off_third_host().await?;
     }
-    measured.idle = idle_rate(&lab).await?;
+    measured.idle = idle_rate(&lab, window).await?;
 
     let mut groups: Vec<&Group> = options.groups(table, situation).collect();
     groups.shuffle(draws.generator());
@@ -143,9 +148,9 @@ async fn measure(
     Ok(measured)
 }
 
-async fn idle_rate(lab: &Lab) -> Result<Cpu> {
+async fn idle_rate(lab: &Lab, window: Duration) -> Result<Cpu> {
     sleep(IDLE_DELAY).await;
-    Ok(lab.meter()?.rate(IDLE_WINDOW).await)
+    Ok(lab.meter()?.rate(window).await)
 }
 
 impl Options {

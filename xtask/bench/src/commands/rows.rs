@@ -10,6 +10,8 @@ use super::situation::Situation;
 
 /// The table is read at run time, so that a new row needs no build.
 pub(super) const PATH: &str = "xtask/bench/src/commands/rows.toml";
+/// The factor for the rounds of a noisy group.
+const NOISY_FACTOR: u16 = 7;
 const QUERY_SITUATIONS: [Situation; 4] =
     [Situation::Usual, Situation::Large, Situation::UsualOff, Situation::LargeOff];
 
@@ -32,6 +34,8 @@ pub(super) struct Group {
     /// A group with lasting effects runs after all groups with a lower number.
     pub(super) late: u8,
     is_slow: bool,
+    /// Whether the steps vary so much that they need more rounds.
+    is_noisy: bool,
     #[serde(skip)]
     is_query: bool,
     /// How long the daemons must be quiet before the work of a step counts as complete.
@@ -98,6 +102,7 @@ impl Group {
     /// To keep a run short, a slow group gets a third of the rounds. So do all changes while a host is off.
     pub(super) fn rounds(&self, situation: Situation, rounds: u16) -> u16 {
         let is_shortened = self.is_slow || situation.is_host_off() && !self.is_query;
+        let rounds = if self.is_noisy { rounds * NOISY_FACTOR } else { rounds };
         if is_shortened { rounds.div_ceil(3) } else { rounds }
     }
 
@@ -113,6 +118,7 @@ impl Default for Group {
             situations: vec![Situation::Usual, Situation::Large, Situation::UsualOff],
             late: 0,
             is_slow: false,
+            is_noisy: false,
             is_query: false,
             quiet_ms: 100,
             first: Vec::new(),
