@@ -49,6 +49,8 @@ struct Message {
     /// When the last byte has left the sender.
     departs_at: Time,
     arrives_at: Time,
+    /// Whether every retransmission is lost, so that the connection breaks at `arrives_at`.
+    is_lost: bool,
 }
 
 #[derive(Default)]
@@ -143,7 +145,13 @@ impl Fabric {
             return self.report_failure(from, self.process(from), to, Duration::ZERO);
         }
         let never = Time(u64::MAX);
-        let queued = Message { bytes: message, sent: now, departs_at: never, arrives_at: never };
+        let queued = Message {
+            bytes: message,
+            sent: now,
+            departs_at: never,
+            arrives_at: never,
+            is_lost: false,
+        };
         connection.side(side).messages.push_back(queued);
         if connection.open {
             self.transmit(pair, side);
@@ -249,12 +257,13 @@ impl Fabric {
                 sent += window;
                 extra += round_trip;
             }
-            let mut wait = MIN_RTO.max(round_trip * 2);
-            while loss > 0 && sender.draws.chance(loss) && wait < ACK_TIMEOUT {
-                extra += wait;
+            let (mut stall, mut wait) = (Duration::ZERO, MIN_RTO.max(round_trip * 2));
+            while loss > 0 && sender.draws.chance(loss) && stall < ACK_TIMEOUT {
+                stall += wait;
                 wait *= 2;
             }
-            extra += loss_delay(length, loss, round_trip);
+            message.is_lost = stall >= ACK_TIMEOUT;
+            extra += stall.min(ACK_TIMEOUT) + loss_delay(length, loss, round_trip);
             message.arrives_at =
                 (message.departs_at.max(taken_in) + extra).max(held).max(*last_arrival);
             *last_arrival = message.arrives_at;
@@ -281,7 +290,7 @@ impl Fabric {
         let meant = connection.process(1 - side);
         let queue = &mut connection.side(side).messages;
         let first = queue.front().filter(|message| message.arrives_at <= now)?;
-        if reached && power == Power::Up && process == meant {
+        if reached && power == Power::Up && process == meant && !first.is_lost {
             connection.last_used = now;
             let message = connection.side(side).messages.pop_front()?.bytes;
             if connection.side(side).messages.front().is_some_and(|next| next.arrives_at <= now) {

@@ -208,6 +208,16 @@ fn a_brief_partition_delays_a_stream_and_a_long_partition_breaks_it() {
 }
 
 #[test]
+fn a_stream_breaks_if_every_retransmission_is_lost() {
+    let mut fabric = hosts(1, 2);
+    fabric.topology.link.loss = MILLION;
+    fabric.send_stream(0, 1, vec![1; 1]);
+    fabric.send_stream(0, 1, vec![2; 1]);
+    assert_eq!(texts(&run(&mut fabric, ACK_TIMEOUT + MS * 100)), ["failed 1"]);
+    assert!(run(&mut fabric, ACK_TIMEOUT * 2).is_empty());
+}
+
+#[test]
 fn a_refused_connection_fails_at_once_and_an_unreachable_host_times_out() {
     let mut fabric = hosts(1, 3);
     fabric.stop(1, Power::Off, false);
