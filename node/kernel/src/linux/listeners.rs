@@ -29,6 +29,8 @@ const MAX_SOCKETS: usize = 100_000;
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 /// The bit of `TCP_LISTEN` in `idiag_states`.
 const LISTEN_BIT: u32 = 1 << 10;
+/// The bits of `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`.
+const SENDING_BITS: u32 = 1 << 1 | 1 << 8;
 /// Size of `struct inet_diag_sockid`, in bytes.
 const SOCKET_ID_LEN: usize = 48;
 
@@ -49,10 +51,10 @@ pub fn server_ports(protocol: Protocol, with_loopback: bool) -> BTreeSet<u16> {
 /// The namespace can't be entered.
 pub fn listeners_in(namespace: &Namespace, protocol: Protocol) -> io::Result<BTreeSet<SocketAddr>> {
     inside(&namespace.file, || {
-        // A kernel without the module `tcp_diag` returns an error or no sockets.
-        let found = (protocol == Protocol::Tcp).then(tcp_listeners).and_then(Result::ok);
-        if let Some(found) = found.filter(|it| !it.is_empty()) {
-            return found;
+        if protocol == Protocol::Tcp
+            && let Some(found) = tcp_sockets(0)
+        {
+            return found.into_iter().map(|(at, _)| at).collect();
         }
         let servers =
             sockets("/proc/thread-self/net", protocol).filter(|(_, connected)| !connected);
@@ -83,32 +85,49 @@ pub fn connected_peers(
 
 /// Returns the local and the remote end of the TCP connections that can still send.
 pub(super) fn connections(namespace: &Namespace) -> io::Result<Vec<(SocketAddr, SocketAddr)>> {
+    inside(&namespace.file, || match tcp_sockets(SENDING_BITS) {
+        // A listener has no remote port.
+        Some(all) => all.into_iter().filter(|(_, remote)| remote.port() != 0).collect(),
+        None => listed_connections(),
+    })
+}
+
+/// The local and remote ends of the listeners in the calling thread's namespace, and of the TCP sockets in the `states`.
+/// Reading `/proc/net/tcp` takes twenty times as long, and that for each container.
+///
+/// Returns `None` if `/proc` must be read instead: a kernel without the module `tcp_diag` returns an error or no sockets.
+/// A sandbox usually has a listener for DNS.
+fn tcp_sockets(states: u32) -> Option<Vec<(SocketAddr, SocketAddr)>> {
+    let (mut socket, mut all) = (Socket::sock_diag().ok()?, Vec::new());
+    for (family, address_len) in [(libc::AF_INET, 4), (libc::AF_INET6, 16)] {
+        // Build a `struct inet_diag_req_v2`.
+        let start = [u8::try_from(family).unwrap_or_default(), Protocol::Tcp.number(), 0, 0];
+        let body = [&start[..], &(states | LISTEN_BIT).to_ne_bytes(), &[0; SOCKET_ID_LEN]].concat();
+        let request = RawMessage { kind: SOCK_DIAG_BY_FAMILY, flags: NLM_F_REQUEST, body };
+        let end = |message: &[u8], port_at: usize, address_at: usize| {
+            let port = u16::from_be_bytes(*message.get(port_at..)?.first_chunk()?);
+            let address = from_octets(message.get(address_at..)?.get(..address_len)?)?;
+            Some(SocketAddr::new(address.to_canonical(), port))
+        };
+        let add = |message: &[u8]| {
+            if all.len() < MAX_SOCKETS {
+                // These are the offsets in `struct inet_diag_msg`.
+                all.extend(end(message, 4, 8).zip(end(message, 6, 24)));
+            }
+        };
+        socket.stream_raw(request, add).ok()?;
+    }
+    (!all.is_empty()).then_some(all)
+}
+
+/// The local and remote ends of the connections that can still send, according to `/proc`.
+fn listed_connections() -> Vec<(SocketAddr, SocketAddr)> {
     let ends = |line: String| {
         let columns: Vec<_> = line.split_ascii_whitespace().take(4).collect();
         let [_, local, remote, CONNECTED | CLOSE_WAIT] = columns[..] else { return None };
         parse_socket_address(local).zip(parse_socket_address(remote))
     };
-    inside(&namespace.file, || tcp_lines().filter_map(ends).collect())
-}
-
-/// The TCP listeners of the calling thread's namespace. Reading `/proc/net/tcp` takes milliseconds instead, because the
-/// kernel then scans the host's whole table of connections.
-fn tcp_listeners() -> io::Result<BTreeSet<SocketAddr>> {
-    let (mut socket, mut all) = (Socket::sock_diag()?, BTreeSet::new());
-    for (family, address_len) in [(libc::AF_INET, 4), (libc::AF_INET6, 16)] {
-        // Build a `struct inet_diag_req_v2`.
-        let start = [u8::try_from(family).unwrap_or_default(), Protocol::Tcp.number(), 0, 0];
-        let body = [&start[..], &LISTEN_BIT.to_ne_bytes(), &[0; SOCKET_ID_LEN]].concat();
-        let request = RawMessage { kind: SOCK_DIAG_BY_FAMILY, flags: NLM_F_REQUEST, body };
-        // In `struct inet_diag_msg`, the local port is at offset 4, and the local address at offset 8.
-        let decode = |message: &[u8]| {
-            let port = u16::from_be_bytes(*message.get(4..)?.first_chunk()?);
-            let address = from_octets(message.get(8..)?.get(..address_len)?)?;
-            Some(SocketAddr::new(address.to_canonical(), port))
-        };
-        socket.stream_raw(request, |message| all.extend(decode(message)))?;
-    }
-    Ok(all)
+    tcp_lines().filter_map(ends).collect()
 }
 
 /// The lines that describe the TCP sockets of the calling thread's namespace.
@@ -164,7 +183,7 @@ fn sctp_ports(table: &str) -> BTreeSet<u16> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{Shutdown, TcpListener, TcpStream};
 
     use super::*;
 
@@ -176,8 +195,30 @@ mod tests {
         let is_own = |at: &SocketAddr| ports.contains(&at.port());
         let listed =
             sockets("/proc/thread-self/net", Protocol::Tcp).map(|(at, _)| at).filter(is_own);
-        let found = tcp_listeners().unwrap().into_iter().filter(is_own);
+        let found = tcp_sockets(0).unwrap().into_iter().map(|(at, _)| at).filter(is_own);
         assert_eq!(found.collect::<BTreeSet<_>>(), listed.collect());
+    }
+
+    #[test]
+    fn sock_diag_finds_the_same_connections_as_the_proc_table() {
+        let listeners = ["127.0.0.1:0", "[::1]:0", "[::ffff:127.0.0.1]:0"].map(TcpListener::bind);
+        for listener in listeners.iter().flatten() {
+            let at = listener.local_addr().unwrap();
+            let open = TcpStream::connect(at).unwrap();
+            let closed = TcpStream::connect(at).unwrap();
+            closed.shutdown(Shutdown::Write).unwrap();
+            let ports = [&open, &closed].map(|it| it.local_addr().unwrap().port());
+            let own = |all: Vec<(SocketAddr, SocketAddr)>| -> BTreeSet<_> {
+                let is_own = |one: SocketAddr, other: SocketAddr| {
+                    one.port() == at.port() && ports.contains(&other.port())
+                };
+                all.into_iter().filter(|(a, b)| is_own(*a, *b) || is_own(*b, *a)).collect()
+            };
+            let _accepted = [listener.accept().unwrap(), listener.accept().unwrap()];
+            let found = own(tcp_sockets(SENDING_BITS).unwrap());
+            assert_eq!(found.len(), 3, "only the end that has shut down is missing");
+            assert_eq!(found, own(listed_connections()));
+        }
     }
 
     #[test]
