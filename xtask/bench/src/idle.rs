@@ -108,9 +108,14 @@ async fn measure() -> Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// The mean CPU use of processes during the next [`WINDOW`], in millionths of one core.
-async fn cpu_share(pids: &[u32]) -> Result<f64> {
-    rate(|| mean(pids, |pid| Ok(process::cpu(*pid)?.as_micros().try_into()?))).await
+/// The mean CPU use of hosts during the next [`WINDOW`], in millionths of one core.
+async fn cpu_share(hosts: &[Vec<u32>]) -> Result<f64> {
+    rate(|| per_host(hosts, |pid| Ok(process::cpu(pid)?.as_micros().try_into()?))).await
+}
+
+/// Adds up a value for the processes of each host, and returns the mean of the hosts.
+fn per_host(hosts: &[Vec<u32>], value: impl Fn(u32) -> Result<u64>) -> Result<f64> {
+    mean(hosts, |pids| pids.iter().copied().map(&value).sum())
 }
 
 /// The increase of a counter per second during the next [`WINDOW`].

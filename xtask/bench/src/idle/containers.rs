@@ -46,7 +46,7 @@ impl BusyHost {
     }
 
     pub(super) async fn cpu(&self) -> Result<Line> {
-        let share = cpu_share(&[pid(&self.0)?]).await?;
+        let share = cpu_share(&[self.0.processes(0)?]).await?;
         Ok(Line::new("CPU, 100 containers", Unit::Millionths, &[share]))
     }
 }

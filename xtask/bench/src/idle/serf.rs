@@ -3,11 +3,11 @@
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use netdb_tests::{namespaces::by_hand, node::Node, wait::until};
+use netdb_tests::{namespaces::by_hand, wait::until};
 use tokio::try_join;
 use xtask::process;
 
-use super::{cpu_share, mean, site::Site};
+use super::{cpu_share, per_host, site::Site};
 use crate::lines::{Line, Unit};
 
 pub(super) struct SerfHosts {
@@ -37,14 +37,14 @@ impl SerfHosts {
     }
 
     pub(super) async fn costs(&self) -> Result<[Line; 3]> {
-        let ours: Vec<u32> = self.site.cluster.nodes.iter().filter_map(Node::pid).collect();
-        let theirs: Vec<u32> = self.agents.iter().map(|agent| agent.0.id()).collect();
+        let ours = (0..self.agents.len()).map(|host| self.site.processes(host));
+        let ours = ours.collect::<Result<Vec<_>>>()?;
+        let theirs: Vec<_> = self.agents.iter().map(|agent| vec![agent.0.id()]).collect();
         let line = |what, unit, (netnode, serf)| {
             Line::new(what, unit, &[netnode]).beside(serf, "Serf, same run")
         };
         let memory = |what, read: fn(u32) -> Result<u64>| -> Result<Line> {
-            let of = |pids| mean(pids, |pid| read(*pid));
-            Ok(line(what, Unit::BinaryBytes, (of(&ours)?, of(&theirs)?)))
+            Ok(line(what, Unit::BinaryBytes, (per_host(&ours, read)?, per_host(&theirs, read)?)))
         };
         let cpu = try_join!(cpu_share(&ours), cpu_share(&theirs))?;
         let lines = [

@@ -8,6 +8,7 @@ use netdb_tests::{
     cluster::Cluster,
     hosts::Hosts,
     node::{LAN_PROFILE, Node},
+    tunnels,
     wait::until,
 };
 use netnode_api::{endpoints::AttachEndpoint, networks::CreateNetwork};
@@ -44,6 +45,13 @@ impl Site {
 
     pub(super) fn node(&self, index: usize) -> Result<&Node> {
         self.cluster.nodes.get(index).context("the cluster has too few hosts")
+    }
+
+    /// The process IDs of a host's daemon and of its tunnel, if it has one.
+    pub(super) fn processes(&self, index: usize) -> Result<Vec<u32>> {
+        let daemon = self.node(index)?.pid().context("netnode is not running")?;
+        let tunnel = self.hosts.hosts.get(index).and_then(|it| tunnels::of_host(&it.namespace));
+        Ok([daemon].into_iter().chain(tunnel.map(|it| it.as_raw().cast_unsigned())).collect())
     }
 
     /// Creates a container on a host, and returns its network namespace.
