@@ -185,17 +185,20 @@ mod tests {
             let bridge = Link::new(mark, Kind::Bridge, 1450);
             let links = Links::from([(LinkName::new("br0").unwrap(), bridge)]);
             let wanted = Arc::new(Wanted::from([(Netns::Host, links)]).into());
-            let (_wants, receiver) = watch::channel(wanted);
+            let (wants, receiver) = watch::channel(wanted);
             let (sender, mut reports) = mpsc::channel(8);
             let kernel = Fake { notification: Some(changed), ..Fake::default() };
-            let (period, began) = (Duration::from_secs(10), Instant::now());
-            tokio::spawn(run(kernel, receiver, period, Heartbeat::default(), move |it| {
-                let _ = sender.try_send(it.report.unwrap());
-            }));
+            let period = Duration::from_secs(10);
+            let running =
+                tokio::spawn(run(kernel, receiver, period, Heartbeat::default(), move |it| {
+                    let _ = sender.try_send(it.report.unwrap());
+                }));
             assert!(reports.recv().await.unwrap().is_settled());
+            let repair = time::timeout(period / 2, reports.recv()).await.unwrap().unwrap();
             // Only a full scan lists the endpoints that it has found.
-            assert_eq!(reports.recv().await.unwrap().found_endpoints.len(), usize::from(is_full));
-            assert!(began.elapsed() < period);
+            assert_eq!(repair.found_endpoints.len(), usize::from(is_full));
+            drop(wants);
+            running.await.unwrap();
         }
     }
 }
