@@ -56,6 +56,17 @@ enum Scan {
     Changed,
 }
 
+impl Scan {
+    /// The scan that repairs a change by another program.
+    fn after(changed: Changed) -> Self {
+        match changed {
+            // Docker edits the host's rules for each of its networks, which must not cost a read of every sandbox.
+            Changed::HostRules => Self::NextBatch,
+            Changed::Anything => Self::All,
+        }
+    }
+}
+
 /// Reconciles until the sender of `wants` is dropped, and passes each outcome to `report`.
 pub async fn run<K: Kernel + 'static>(
     kernel: K,
@@ -116,11 +127,7 @@ pub async fn run<K: Kernel + 'static>(
             changed = back.changed_by_others() => {
                 (back, comparer) = restore_policies(back, comparer).await;
                 time::sleep(REPAIR_DELAY).await;
-                match changed {
-                    // Docker edits the host's rules for each of its networks, which must not cost a read of every sandbox.
-                    Changed::HostRules => Scan::NextBatch,
-                    Changed::Anything => Scan::All,
-                }
+                Scan::after(changed)
             }
             () = time::sleep(pause) => Scan::NextBatch,
             never = heartbeat.respond() => match never {},
