@@ -196,10 +196,10 @@ mod tests {
             let (sender, mut reports) = mpsc::channel(8);
             let kernel = Fake { notification: Some(changed), ..Fake::default() };
             let period = Duration::from_secs(10);
-            let running =
-                tokio::spawn(run(kernel, receiver, period, Heartbeat::default(), move |it| {
-                    let _ = sender.try_send(it.report.unwrap());
-                }));
+            let reconciler = run(kernel, receiver, period, Heartbeat::default(), move |it| {
+                let _ = sender.try_send(it.report.unwrap());
+            });
+            let running = tokio::spawn(reconciler);
             assert!(reports.recv().await.unwrap().is_settled());
             let repair = time::timeout(period / 2, reports.recv()).await.unwrap().unwrap();
             // Only a full scan lists the endpoints that it has found.
