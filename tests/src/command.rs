@@ -1,6 +1,9 @@
 //! Runs a program to completion and captures its output.
 
-use std::process::{Child, Output, Stdio};
+use std::{
+    process::{Child, Output, Stdio},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use nix::{
@@ -9,7 +12,7 @@ use nix::{
 };
 use tokio::{process::Command, task::spawn_blocking};
 
-use crate::wait::in_time;
+use crate::wait::{default_timeout, in_time, within};
 
 /// The exit status and output of a finished program.
 #[derive(Clone, Debug)]
@@ -56,9 +59,14 @@ impl Ended {
 
 /// Runs a program to completion, with empty standard input.
 pub async fn run(command: &mut Command) -> Result<Ended> {
+    run_within(default_timeout(), command).await
+}
+
+/// Like [`run`], with a custom timeout.
+pub(crate) async fn run_within(limit: Duration, command: &mut Command) -> Result<Ended> {
     let line = shown(command.as_std());
     command.stdin(Stdio::null()).kill_on_drop(true);
-    let output = in_time(&format!("`{line}` ended"), command.output()).await?;
+    let output = within(limit, &format!("`{line}` ended"), command.output()).await?;
     let output = output.with_context(|| format!("starting `{line}`"))?;
     Ok(Ended::new(line, &output))
 }

@@ -72,7 +72,15 @@ pub fn poll(
 
 /// Waits for a future, no longer than [`until`] does.
 pub async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> Result<T> {
-    let limit = default_timeout();
+    within(default_timeout(), what, future).await
+}
+
+/// Like [`in_time`], with a custom timeout.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    what: &str,
+    future: impl Future<Output = T>,
+) -> Result<T> {
     match tokio::time::timeout(limit, future).await {
         Ok(value) => Ok(value),
         Err(_) => bail!("waited {limit:?} in vain until {what}"),

@@ -18,7 +18,12 @@ use nix::{
 };
 
 use super::{IMAGE, program_path};
-use crate::{command::run, hosts::Host, namespaces::spawn_init, wait::until};
+use crate::{
+    command::{run, run_within},
+    hosts::Host,
+    namespaces::spawn_init,
+    wait::{default_timeout, until},
+};
 
 /// Sets up the host's private mounts and becomes its init, which exits when the test closes its standard
 /// input. The optional third argument is a root file system to take programs from. `/usr` is mounted last,
@@ -206,10 +211,15 @@ impl Machine {
 
     /// Runs a shell line in the host's folder, with the engine's client first on the path; returns its output.
     pub async fn shell(&self, line: &str) -> Result<String> {
+        self.shell_within(default_timeout(), line).await
+    }
+
+    /// Like [`Machine::shell`], with a custom timeout.
+    pub async fn shell_within(&self, limit: Duration, line: &str) -> Result<String> {
         let mut command = self.docker_client("sh");
         let script = format!("PATH=/usr/bin:$PATH; cd \"$0\" && {{ {line}\n}}");
         command.args(["-c", &script]).arg(&self.folder);
-        let ended = run(&mut command.into()).await?.succeeded()?;
+        let ended = run_within(limit, &mut command.into()).await?.succeeded()?;
         Ok(ended.stdout.trim().to_owned())
     }
 

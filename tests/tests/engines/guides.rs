@@ -1,7 +1,7 @@
 //! Follows the guides for migrating a Compose stack and for keepalived, and runs code blocks for other guides' tests.
 //! The application and its database are stand-ins.
 
-use std::{env, fs, iter, process::Command};
+use std::{env, fs, iter, process::Command, time::Duration};
 
 use anyhow::{Result, ensure};
 use netdb_tests::{
@@ -24,6 +24,8 @@ volumes: { data: {} }
 /// starts keepalived from the directory `keepalived` in the host's folder.
 const SHIMS: &str = r#"apt() { :; }
 systemctl() { ./$2/run -f "$PWD/$2.conf" -p "$PWD/$2.pid" -r "$PWD/vrrp.pid" </dev/null >/dev/null 2>&1; }"#;
+/// The time limit of a command from a guide. A deployment or a move runs dozens of Docker commands on several hosts.
+const SCRIPT_TIMEOUT: Duration = Duration::from_mins(2);
 /// The stand-in application waits for its database, then takes a second to start. It keeps serving for a second after
 /// its stop signal.
 const SHOP: &str = "until nc db 5432 </dev/null; do sleep 1; done; sleep 1; echo shop $0 > /www/index.html; httpd -h /www; \
@@ -179,9 +181,7 @@ pub(crate) async fn wait_output(machine: &Machine, directory: &str, command: &st
 
 /// Runs a command in a directory below the host's folder, which serves as the home directory.
 pub(crate) async fn shell_in(machine: &Machine, directory: &str, command: &str) -> Result<String> {
-    machine
-        .shell(&format!(
-            "{SHIMS}\nHOME=$PWD PATH=$PWD/bin:$PATH; cd {directory} || exit\n{command}"
-        ))
-        .await
+    let script =
+        format!("{SHIMS}\nHOME=$PWD PATH=$PWD/bin:$PATH; cd {directory} || exit\n{command}");
+    machine.shell_within(SCRIPT_TIMEOUT, &script).await
 }
