@@ -11,6 +11,9 @@ use crate::config::Config;
 pub(crate) const MAX_BACKOFF: u32 = 6;
 /// Maximum retransmission timeout.
 const MAX_RTO: Duration = Duration::from_secs(60);
+/// Backoff extends a timeout no further than this. A short stall raises both the backoff and the RTT estimate, and
+/// their product would block a working link for a minute.
+const MAX_BACKED_OFF_RTO: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Rtt {
@@ -51,7 +54,8 @@ impl Rtt {
             // `min_rto` plays the part of the clock granularity in RFC 6298 (2.3).
             Some((smoothed, deviation)) => (smoothed + deviation * 4).max(config.min_rto),
         };
-        (rto * (1 << backoff.saturating_sub(1).min(MAX_BACKOFF))).min(MAX_RTO)
+        let backed_off = rto * (1 << backoff.saturating_sub(1).min(MAX_BACKOFF));
+        backed_off.min(MAX_BACKED_OFF_RTO).max(rto).min(MAX_RTO)
     }
 }
 
@@ -77,5 +81,13 @@ mod tests {
         (0..20).for_each(|_| rtt.sample(Duration::MAX));
         assert_eq!(rtt.timeout(6, &unknown, &config), MAX_RTO);
         assert_eq!(rtt.shortest(), Some(ms(1)));
+    }
+
+    #[test]
+    fn a_stall_of_a_second_does_not_delay_a_retransmission_by_a_minute() {
+        let mut rtt = Rtt::default();
+        [1, 1_000, 900].into_iter().for_each(|ms| rtt.sample(Duration::from_millis(ms)));
+        let timeout = rtt.timeout(MAX_BACKOFF, &Rtt::default(), &Config::lan());
+        assert!(timeout < Duration::from_secs(5), "{timeout:?}");
     }
 }
