@@ -30,7 +30,7 @@ const MEMBERSHIP_TIMEOUT: Duration = Duration::from_mins(3);
 struct Lab {
     engines: Engines,
     running: Vec<usize>,
-    /// The hosts have consecutive addresses, starting at 192.0.2.`first_address`.
+    /// The hosts have consecutive addresses, starting at 192.168.1.`first_address`.
     first_address: usize,
 }
 
@@ -89,27 +89,36 @@ impl Lab {
     /// Sets up the initial cluster, in which the server and the laptop each run a container that Docker restarts
     /// automatically.
     async fn set_up(mut engines: Engines) -> Self {
-        let third = &mut engines.cluster.nodes[NEW_SERVER];
-        third.client().leave().await.unwrap();
-        third.wait_end().await.unwrap();
+        // Start again with private addresses, because hosts with public ones don't search their LAN for each other.
         for node in &mut engines.cluster.nodes {
+            node.client().force_leave().await.unwrap();
+            node.wait_end().await.unwrap();
+            fs::remove_dir_all(node.state_dir()).unwrap();
             node.set("NETNODE_LISTEN", &format!("0.0.0.0:{}", node.address().port()));
             node.add_flags(FAST_DETECTION);
             for (name, value) in TIMERS {
                 node.set(name, value);
             }
         }
-        for host in [SERVER, LAPTOP] {
-            engines.cluster.nodes[host].terminate().await.unwrap();
-            engines.cluster.nodes[host].start().await.unwrap();
-            engines.machines[host].start_docker(&[]).await.unwrap();
+        let mut lab = Self { engines, running: vec![SERVER], first_address: 1 };
+        for host in [SERVER, LAPTOP, NEW_SERVER] {
+            lab.set_address(host).await;
         }
-        engines.machines[SERVER].docker(&[&CREATE[..], &["null", "home"]].concat()).await.unwrap();
-        let lab = Self { engines, running: vec![SERVER, LAPTOP], first_address: 1 };
+        let (machine, node) =
+            (&mut lab.engines.machines[SERVER], &mut lab.engines.cluster.nodes[SERVER]);
+        node.init().await.unwrap();
+        node.start().await.unwrap();
+        machine.start_docker(&[]).await.unwrap();
+        machine.docker(&[&CREATE[..], &["null", "home"]].concat()).await.unwrap();
         lab.deploy(SERVER).await;
-        lab.deploy(LAPTOP).await;
-        lab.until_connected().await;
+        lab.join(LAPTOP, SERVER).await;
         lab
+    }
+
+    async fn set_address(&self, host: usize) {
+        let address = format!("192.168.1.{}/24", self.first_address + host);
+        let line = format!("ip -4 address flush dev eth0; ip address add {address} dev eth0");
+        self.engines.machines[host].shell(&line).await.unwrap();
     }
 
     async fn deploy(&self, host: usize) {
@@ -142,9 +151,8 @@ impl Lab {
     /// Boots a host. Docker tries only once to restart a container, so netnode must allocate its address at the first
     /// request.
     async fn switch_on(&mut self, host: usize) {
-        let address = format!("192.0.2.{}/24", self.first_address + host);
+        self.set_address(host).await;
         let machine = &mut self.engines.machines[host];
-        machine.run(&["ip", "address", "add", &address, "dev", "eth0"]).await.unwrap();
         self.engines.cluster.nodes[host].start().await.unwrap();
         machine.start_docker(&[]).await.unwrap();
         wait_ping(machine, &format!("app-{host}"), &format!("app-{host}")).await;
