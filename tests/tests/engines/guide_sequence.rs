@@ -167,7 +167,8 @@ async fn publish(hosts: [&Machine; 2]) {
     save(hosts, "shop/compose.policies.yml", &format!("{others}  web:{web}"));
     let file = code_blocks(&page, "yaml")[0].replace("    image: nginx\n", "");
     extend_shop(hosts, "publish", &file, &page).await;
-    wait_output(hosts[1], ".", code(&page, "curl "), "shop 3").await;
+    let request = code(&page, "curl ").replace("192.168.1.10", &hosts[0].host.address.to_string());
+    wait_output(hosts[1], ".", &request, "shop 3").await;
 }
 
 async fn allow_host_access(engines: &Engines) {
