@@ -116,8 +116,10 @@ impl Lab {
     }
 
     async fn set_address(&self, host: usize) {
-        let address = format!("192.168.1.{}/24", self.first_address + host);
-        let line = format!("ip -4 address flush dev eth0; ip address add {address} dev eth0");
+        let line = format!(
+            "ip -4 address flush dev eth0; ip address add 192.168.1.{}/24 dev eth0; ip route add default via 192.168.1.254",
+            self.first_address + host
+        );
         self.engines.machines[host].shell(&line).await.unwrap();
     }
 
