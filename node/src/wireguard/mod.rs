@@ -297,6 +297,14 @@ impl WireGuard {
         outside.map_or(member.addr, |at| SocketAddr::new(at, member.addr.port()))
     }
 
+    /// The address at which a member's machine answers without the tunnel, unless a router's NAT hides it from this host.
+    pub(crate) fn machine_address(&self, member: &Member) -> Option<SocketAddr> {
+        let other = self.announcement(member.id).filter(|_| is_inside(member.addr.ip()))?;
+        let is_hidden = other.is_behind_nat() && !self.status().own.shares_router(&other);
+        let at = other.outside_address().filter(|at| !is_hidden && other.local.contains(at))?;
+        Some(SocketAddr::new(at, other.gossip_port))
+    }
+
     /// The address outside the tunnel from which a member's packets arrive, unless they are relayed.
     pub(crate) fn direct_address(&self, node: NodeId) -> Option<IpAddr> {
         let PeerPath::Direct(at) = *self.status().paths.get(&node)? else { return None };

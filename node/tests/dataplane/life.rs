@@ -91,6 +91,11 @@ fn a_running_host_whose_netnode_was_stopped_is_a_fault_until_it_is_switched_off(
     site.daemons[0].stop();
     site.daemons[0].start();
     until_reported(&site);
+    // A host that boots without netnode has no tunnel.
+    site.daemons[0].stop();
+    by_hand(site.host(1), "ip link del nn-wg");
+    site.daemons[0].start();
+    until_reported(&site);
 
     site.lab.set_connected(1, false);
     until("the host is shut down", || is_shut_down(&site.daemons[0]));

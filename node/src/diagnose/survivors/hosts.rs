@@ -4,8 +4,9 @@
 //! needs no rows, so it also works after this host has restarted. Its result is only reported, and must never affect
 //! traffic, because another machine may have taken the address.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, iter::once, time::Duration};
 
+use futures_util::future::join_all;
 use netdb::{MemberInfo, MemberState, Name, NodeId, Stopped, may_name};
 use netnode_plan::records::Protocol;
 use tokio::time::{Instant, timeout_at};
@@ -75,13 +76,17 @@ pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
         let (members, roster) = (db.members().await?, db.roster().await?);
         let (own, now) = (db.info().await?.node.member.addr.ip(), Instant::now());
         let is_running = async |it: &MemberInfo| {
-            let (node, at) = (it.member.id, it.member.addr);
+            let node = it.member.id;
+            let is_expected = roster.nodes.get(&node).is_some_and(|it| !it.is_given_up);
+            // A host that has booted without netnode has no tunnel, so probe outside the tunnel too.
+            let addresses =
+                once(it.member.addr).chain(context.wireguard.machine_address(&it.member));
             // Hosts on a loopback address share this machine, so a refusal says nothing about them.
-            let may_probe = may_name(own, at.ip())
-                && !at.ip().is_loopback()
-                && roster.nodes.get(&node).is_some_and(|it| !it.is_given_up);
+            let probes = addresses
+                .filter(|at| is_expected && may_name(own, at.ip()) && !at.ip().is_loopback())
+                .map(|at| probe::from_host(at, Protocol::Tcp));
             context.count_survivors(node) > 0
-                || (may_probe && probe::from_host(at, Protocol::Tcp).await == ProbeResult::Refused)
+                || join_all(probes).await.contains(&ProbeResult::Refused)
         };
         let absent: Vec<_> = members.iter().filter(|it| is_absent(it)).collect();
         let results = rpc::ask_all(absent, MAX_CONCURRENT_PROBES, is_running).await;
