@@ -77,13 +77,15 @@ pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
         let (own, now) = (db.info().await?.node.member.addr.ip(), Instant::now());
         let is_running = async |it: &MemberInfo| {
             let node = it.member.id;
-            let is_expected = roster.nodes.get(&node).is_some_and(|it| !it.is_given_up);
+            // A copy of another machine's disk must send nothing until it is confirmed.
+            let may_probe = !context.machine.is_held()
+                && roster.nodes.get(&node).is_some_and(|it| !it.is_given_up);
             // A host that has booted without netnode has no tunnel, so probe outside the tunnel too.
             let addresses =
                 once(it.member.addr).chain(context.wireguard.machine_address(&it.member));
             // Hosts on a loopback address share this machine, so a refusal says nothing about them.
             let probes = addresses
-                .filter(|at| is_expected && may_name(own, at.ip()) && !at.ip().is_loopback())
+                .filter(|at| may_probe && may_name(own, at.ip()) && !at.ip().is_loopback())
                 .map(|at| probe::from_host(at, Protocol::Tcp));
             context.count_survivors(node) > 0
                 || join_all(probes).await.contains(&ProbeResult::Refused)
