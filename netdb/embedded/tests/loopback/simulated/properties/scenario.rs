@@ -285,8 +285,9 @@ impl Scenario {
     /// Restarts node 0 while node 1 keeps replacing rows, and records the result of `wait_synced`.
     async fn restart_under_churn(&mut self) {
         self.recorder.log("restart under churn");
-        self.kill(0).await;
+        // If node 1 has lost its disk, this is its first `attach`, which needs a running peer.
         let network = self.cluster.node(1).ensure_attached("app").await.unwrap();
+        self.kill(0).await;
         let table = network.table("busy", Lifetime::Owner).unwrap();
         for row in 0..BUSY_ROWS {
             table.upsert(format!("busy-{row}"), "").await.unwrap();
