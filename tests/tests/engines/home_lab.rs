@@ -157,7 +157,10 @@ impl Lab {
         let machine = &mut self.engines.machines[host];
         self.engines.cluster.nodes[host].start().await.unwrap();
         machine.start_docker(&[]).await.unwrap();
-        wait_ping(machine, &format!("app-{host}"), &format!("app-{host}")).await;
+        let app = format!("app-{host}");
+        let error = machine.docker(&["inspect", "--format={{.State.Error}}", &app]).await.unwrap();
+        assert_eq!(error, "", "Docker failed to restart {app}");
+        wait_ping(machine, &app, &app).await;
         self.running.push(host);
         self.start_containers().await;
     }
@@ -195,14 +198,14 @@ impl Lab {
 
     async fn follow_doctor(&self, host: usize, member: usize) {
         let node = &self.engines.cluster.nodes[host];
+        let [token, address] = self.invitation(member).await;
         until("doctor says what to type", async || {
             let told = node.netdbctl(&["doctor"]).await?.stdout;
-            ensure!(told.contains("netnode join ADDRESS"), "{told}");
+            ensure!(told.contains(&format!("`netnode join {address}`")), "{told}");
             Ok(())
         })
         .await
         .unwrap();
-        let [token, address] = self.invitation(member).await;
         node.netnode(&["join", &token, &address]).await.unwrap().succeeded().unwrap();
     }
 
