@@ -86,7 +86,9 @@ mod tests {
     #[test]
     fn a_stall_of_a_second_does_not_delay_a_retransmission_by_a_minute() {
         let mut rtt = Rtt::default();
-        [1, 1_000, 900].into_iter().for_each(|ms| rtt.sample(Duration::from_millis(ms)));
+        for ms in [1, 1_000, 900] {
+            rtt.sample(Duration::from_millis(ms));
+        }
         let timeout = rtt.timeout(MAX_BACKOFF, &Rtt::default(), &Config::lan());
         assert!(timeout < Duration::from_secs(5), "{timeout:?}");
     }
