@@ -100,7 +100,8 @@ const BOOTS: &[Boot] = &[
         size: Size::Long,
         options: "-t 540 -k ipv6.disable=1",
         binary: DATAPLANE,
-        tests: &["wireguard::switch"],
+        // The skipped test needs a kernel without the WireGuard module.
+        tests: &["wireguard::switch", "--skip=wireguard::switch::init_and_join_name_the_remedies"],
     },
     Boot {
         size: Size::Long,
