@@ -53,7 +53,9 @@ use netdb::{JoinerQuestions, NetDb, NodeId, Requests, Table, diagnostics::Member
 use netnode_api::doctor::Cause;
 use netnode_plan::{
     host::tunnels::TunnelPolicy,
-    wireguard::{Addresses, Announcement, Keys, PeerPath, SWITCH_KEY, Stage, TABLE, is_inside},
+    wireguard::{
+        Addresses, Announcement, Keys, PeerPath, SWITCH_KEY, Stage, TABLE, is_inside, is_public,
+    },
 };
 use netnode_runtime::tasks::spawn_blocking;
 use tokio::sync::watch;
@@ -300,9 +302,12 @@ impl WireGuard {
     /// The address at which a member's machine answers without the tunnel, unless a router's NAT hides it from this host.
     pub(crate) fn machine_address(&self, member: &Member) -> Option<SocketAddr> {
         let other = self.announcement(member.id).filter(|_| is_inside(member.addr.ip()))?;
-        let is_hidden = other.is_behind_nat() && !self.status().own.shares_router(&other);
-        let at = other.outside_address().filter(|at| !is_hidden && other.local.contains(at))?;
-        Some(SocketAddr::new(at, other.gossip_port))
+        let own = &self.status().own;
+        // At another site, a private address belongs to another machine, and a router may answer for an IPv6 address.
+        let is_near =
+            own.shares_router(&other) || (own.observed.is_empty() && other.observed.is_empty());
+        let at = other.local.iter().find(|at| is_near || (at.is_ipv4() && is_public(**at)))?;
+        Some(SocketAddr::new(*at, other.gossip_port))
     }
 
     /// The address outside the tunnel from which a member's packets arrive, unless they are relayed.

@@ -75,14 +75,18 @@ pub(super) async fn follow(context: &Context) -> Result<(), Stopped> {
     loop {
         let (members, roster) = (db.members().await?, db.roster().await?);
         let (own, now) = (db.info().await?.node.member.addr.ip(), Instant::now());
+        let stopped = shutdowns::list(db, &members).await?;
         let is_running = async |it: &MemberInfo| {
             let node = it.member.id;
             // A copy of another machine's disk must send nothing until it is confirmed.
             let may_probe = !context.machine.is_held()
                 && roster.nodes.get(&node).is_some_and(|it| !it.is_given_up);
-            // A host that has booted without netnode has no tunnel, so probe outside the tunnel too.
-            let addresses =
-                once(it.member.addr).chain(context.wireguard.machine_address(&it.member));
+            // A host that has booted without netnode has no tunnel, and must not count as shut down.
+            let outside = context
+                .wireguard
+                .machine_address(&it.member)
+                .filter(|_| stopped.contains_key(&node));
+            let addresses = once(it.member.addr).chain(outside);
             // Hosts on a loopback address share this machine, so a refusal says nothing about them.
             let probes = addresses
                 .filter(|at| may_probe && may_name(own, at.ip()) && !at.ip().is_loopback())
