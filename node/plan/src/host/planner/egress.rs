@@ -70,11 +70,17 @@ pub fn settle(
     }
     links.sort_by_key(|(is_new, id, _)| (*is_new, *id));
     let mut links = links.into_iter().map(|(_, id, link)| (id, link)).chain(spare);
-    if let Some(local) = link_owner.and_then(|id| locals.get_mut(&id))
+    if let Some(owner) = link_owner
         && let Some((from, link)) = links.next()
     {
-        let id = link.id.or_else(|| (Some(from) != link_owner).then_some(from));
-        local.egress_link = Some(EgressLink { id, ..link });
+        // A link keeps its name when it passes to another endpoint. The exception is a new link that arrives with an
+        // endpoint on a bridge, because that endpoint's own link has the same name.
+        let network = locals.get(&from).and_then(|local| catalog.get(local.network));
+        let keeps_name = from != owner && network.is_none_or(|it| it.record.needs_gateway_link());
+        let link = EgressLink { id: link.id.or(keeps_name.then_some(from)), ..link };
+        if let Some(local) = locals.get_mut(&owner) {
+            local.egress_link = Some(link);
+        }
     }
     links.map(|(_, link)| link).collect()
 }

@@ -196,6 +196,17 @@ fn container_keeps_its_gateway_link_when_it_leaves_the_overlay_that_created_the_
 }
 
 #[test]
+fn a_gateway_link_that_arrives_with_a_bridge_endpoint_does_not_take_the_name_of_that_endpoints_link()
+ {
+    let (catalog, mut locals) = (catalog(), Locals::new());
+    // The overlay's endpoint has no link, because the container's last one left with a concurrent detach.
+    locals.insert(id(1), local(1, 1, 0, 1));
+    attach(&mut locals, 2, local(2, 3, 0, 0), &catalog);
+    let link = locals.get(&id(1)).unwrap().egress_link.as_ref().unwrap();
+    assert_eq!(link.id.unwrap_or(id(1)), id(1));
+}
+
+#[test]
 fn published_ports_follow_the_network_with_the_default_route() {
     let (catalog, mut locals) = (catalog(), Locals::new());
     let publishes = |port: &str, of| Local { published: vec![port.parse().unwrap()], ..of };
