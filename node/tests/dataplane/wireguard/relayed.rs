@@ -21,10 +21,15 @@ use crate::{
 };
 
 /// The firewall of a public cloud host. It allows only WireGuard's UDP port and the TCP port for joining, and counts
-/// IPv4 packets that leave unencrypted. The host has forwarding disabled.
+/// IPv4 packets that leave unencrypted. The counter comes last, after netnode has dropped the packets with which it tests
+/// the firewall. The host has forwarding disabled.
 const CLOUD: &str = "table ip cloud {
   chain in { type filter hook input priority 0; iifname eth0 udp dport 7941 accept; iifname eth0 tcp dport 7117 accept; iifname eth0 drop; }
-  chain out { type filter hook postrouting priority 300; udp sport 7941 accept; tcp sport 7117 accept; oifname eth0 counter; }
+  set sent { type inet_proto . ipv4_addr . inet_service . ipv4_addr . inet_service; flags dynamic; }
+  chain out {
+    type filter hook postrouting priority 2147483647; udp sport 7941 accept; tcp sport 7117 accept
+    oifname eth0 counter add @sent { ip protocol . ip saddr . th sport . ip daddr . th dport }
+  }
 }";
 
 #[test]
@@ -149,7 +154,7 @@ fn explained(home: &Daemon, work: &Daemon) {
 /// other link.
 fn guarded(lab: &Lab, cloud: &Daemon, home: &mut Daemon, at_home: &Path) {
     let (relay, stranger) = (&lab.hosts[0].namespace, &lab.hosts[3].namespace);
-    let outside = by_hand(relay, "nft list chain ip cloud out");
+    let outside = by_hand(relay, "nft list table ip cloud");
     assert!(outside.contains("counter packets 0 "), "{outside}");
     by_hand(relay, "sysctl -qw net.ipv4.ip_forward=1");
     let key = by_hand(relay, "wg show nn-wg public-key");
