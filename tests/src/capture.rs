@@ -2,16 +2,19 @@
 
 use std::{
     collections::BTreeSet,
-    io::Read,
     net::IpAddr,
+    os::fd::AsRawFd,
     path::Path,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread,
     time::Duration,
 };
 
 use anyhow::Result;
-use nix::libc::ETH_P_ALL;
+use nix::{
+    libc::ETH_P_ALL,
+    sys::socket::{MsgFlags, recv},
+};
 use socket2::{Domain, Socket, Type};
 
 use crate::namespaces::inside;
@@ -33,7 +36,7 @@ pub struct Seen {
 
 /// A capture of all links in a network namespace, which ends when this value is dropped.
 #[derive(Debug)]
-pub struct Capture(Arc<Mutex<Seen>>);
+pub struct Capture(Arc<Tap>);
 
 impl Capture {
     /// Starts to capture in the namespace of a switch.
@@ -42,29 +45,45 @@ impl Capture {
         let socket = inside(switch, || Socket::new(Domain::PACKET, Type::RAW, Some(all.into())))??;
         socket.set_recv_buffer_size(4 << 20)?;
         socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-        let seen = Arc::default();
-        let shared = Arc::downgrade(&seen);
-        thread::spawn(move || capture(&socket, &shared));
-        Ok(Self(seen))
+        let tap = Arc::new(Tap { socket, seen: Mutex::default() });
+        let shared = Arc::downgrade(&tap);
+        // This thread keeps the socket's buffer from overflowing.
+        thread::spawn(move || {
+            while let Some(tap) = shared.upgrade() {
+                if recv(tap.socket.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK).is_ok() {
+                    drop(tap.drain());
+                }
+            }
+        });
+        Ok(Self(tap))
     }
 
-    /// Returns what was seen since the last call.
+    /// Returns what has passed the switch since the last call.
     pub fn take(&self) -> Seen {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.drain())
     }
 }
 
-fn capture(mut socket: &Socket, seen: &Weak<Mutex<Seen>>) {
-    let mut buffer = vec![0; 1 << 16];
-    while let Some(seen) = seen.upgrade() {
-        let length = socket.read(&mut buffer).unwrap_or(0);
-        let packet = buffer.get(ETHERNET_LEN..length).unwrap_or_default();
-        let Some((addresses, protocol, payload)) = parse(packet) else { continue };
-        let is_vxlan = protocol == UDP && payload.get(2..4) == Some(&VXLAN_PORT);
-        let has_secret = payload.windows(SECRET.len()).any(|it| it == SECRET.as_bytes());
-        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.packets += 1;
-        seen.clear.extend((is_vxlan || has_secret).then_some(addresses));
+#[derive(Debug)]
+struct Tap {
+    socket: Socket,
+    seen: Mutex<Seen>,
+}
+
+impl Tap {
+    /// Records the waiting packets. They are read under the lock, so that the result lacks none.
+    fn drain(&self) -> MutexGuard<'_, Seen> {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(length) = recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::MSG_DONTWAIT) {
+            let packet = buffer.get(ETHERNET_LEN..length).unwrap_or_default();
+            let Some((addresses, protocol, payload)) = parse(packet) else { continue };
+            let is_vxlan = protocol == UDP && payload.get(2..4) == Some(&VXLAN_PORT);
+            let has_secret = payload.windows(SECRET.len()).any(|it| it == SECRET.as_bytes());
+            seen.packets += 1;
+            seen.clear.extend((is_vxlan || has_secret).then_some(addresses));
+        }
+        seen
     }
 }
 

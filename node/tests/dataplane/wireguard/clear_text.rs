@@ -94,6 +94,21 @@ fn v4(address: IpAddr) -> Ipv4Addr {
 }
 
 #[test]
+fn the_capture_shows_each_secret_as_soon_as_it_has_arrived() {
+    let test = "the_capture_shows_each_secret_as_soon_as_it_has_arrived";
+    let Some(lab) = Lab::new(test, 2) else { return };
+    let bind = || UdpSocket::bind(("0.0.0.0", PORT)).unwrap();
+    let [sender, inbox] = [0, 1].map(|host| inside(&lab.hosts[host].namespace, bind));
+    let capture = capture();
+    for _ in 0..1_000 {
+        sender.send_to(SECRET.as_bytes(), ("192.0.2.2", PORT)).unwrap();
+        inbox.recv(&mut [0; 64]).unwrap();
+        assert_eq!(capture.take().clear.len(), 1);
+        assert!(capture.take().clear.is_empty());
+    }
+}
+
+#[test]
 fn no_clear_text_is_sent_through_a_join_restarts_a_killed_tunnel_and_a_blocked_port() {
     let test = "no_clear_text_is_sent_through_a_join_restarts_a_killed_tunnel_and_a_blocked_port";
     let Some(lab) = Lab::new(test, 3) else { return };
