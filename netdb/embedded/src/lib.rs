@@ -52,9 +52,9 @@
 //!   view. If two nodes write the same key before either row has reached the other node, both succeed, and
 //!   [`Table::get_one`] ends up with the same row on all nodes. That window is the time that a row takes to spread: at
 //!   most 7 ms in 1,000 simulated clusters of three nodes with delays of 1 to 5 ms, and longer after a lost packet.
-//!   A row that was written just before a node attached reached that node at most 8 ms after `attach` had returned.
-//!   Such a row can take until the next comparison, about 3 s, if its writer has made 64 further writes, or if the
-//!   network has more than six nodes, so that other nodes forward the row.
+//!   A row that was written just before a node attached reached that node at most 8 ms after `attach` had returned,
+//!   and the first row of a burst of 100 at most 0.22 s after it. Such a row can take until the next comparison, about
+//!   3 s, if the network has more than six nodes, so that other nodes forward the row.
 //! - The deletion of a `Cluster` row wins over every earlier write, even one that a member made while it was cut off.
 //!   Such a write brings the row back only if its member was declared lost before it returned, if only nodes of release
 //!   0.4 or earlier have the deletion, or if a limit is reached. A node keeps a deletion for absent members for 90

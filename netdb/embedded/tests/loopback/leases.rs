@@ -241,26 +241,38 @@ mod simulated {
         println!("the longest window was {longest:?}");
     }
 
-    /// Prints the window that the crate's guarantees state.
     #[test]
     fn a_lease_that_is_taken_while_a_node_attaches_reaches_it_without_a_comparison() {
+        take_leases_while_a_node_attaches(1, Duration::from_millis(50));
+    }
+
+    #[test]
+    fn a_burst_of_leases_that_are_taken_while_a_node_attaches_reaches_it_without_a_comparison() {
+        take_leases_while_a_node_attaches(100, Duration::from_millis(500));
+    }
+
+    /// Prints the window that the crate's guarantees state.
+    fn take_leases_while_a_node_attaches(count: usize, limit: Duration) {
         let mut longest = Duration::ZERO;
-        for_each_seed(seeds(), async |seed| {
+        // About one seed in twenty has the writer's push arrive while the new node fetches the rows.
+        for_each_seed(0..seeds().end.max(30), async |seed| {
             let cluster = Cluster::new(3, seed).await;
             let attach = async |index| {
                 cluster.node(index).attach("jobs").await.unwrap().table("leases", Lifetime::Owner)
             };
             let (holder, _) = (attach(0).await.unwrap(), attach(1).await);
             cluster.converged().await;
-            holder.create("job", "").await.unwrap();
+            for job in 0..count {
+                holder.create(job.to_string(), "").await.unwrap();
+            }
             let late = attach(2).await.unwrap();
             let start = Instant::now();
             let arrival = async {
-                while late.get_one("job").await.unwrap().is_none() {
+                while late.get_one("0").await.unwrap().is_none() {
                     sleep(Duration::from_millis(1)).await;
                 }
             };
-            timeout_at(start + Duration::from_millis(50), arrival).await.unwrap();
+            timeout_at(start + limit, arrival).await.unwrap();
             longest = longest.max(start.elapsed());
         });
         println!("the longest window was {longest:?}");
