@@ -25,9 +25,10 @@ pub(super) const LANE: Lane = Lane {
     run,
 };
 
-/// The processor and Debian's kernel flavour for each boot. A Raspberry Pi 4 has only ARMv8.0 instructions, and a
-/// Raspberry Pi 5 uses 16 KiB pages.
-const MACHINES: [(&str, &str); 2] = [("cortex-a72", "arm64"), ("cortex-a76", "arm64-16k")];
+/// The processor, Debian's kernel flavour and the module for encryption in each boot. A Raspberry Pi 4 has only ARMv8.0
+/// instructions, and a Raspberry Pi 5 uses 16 KiB pages. With only `tun`, netnode runs its own tunnel.
+const MACHINES: [(&str, &str, &str); 2] =
+    [("cortex-a72", "arm64", "tun"), ("cortex-a76", "arm64-16k", "wireguard")];
 const BOOT_LIMIT_S: &str = "900";
 /// The last line that [`TEST_SCRIPT`] prints on success. The lane looks for it, because QEMU's exit status doesn't
 /// reflect the guest's result.
@@ -39,6 +40,7 @@ modules=$(echo usr/lib/modules/*-"$FLAVOUR")
 cp boot/vmlinuz-*-"$FLAVOUR" "$OUT/kernel"
 cp -a --parents usr/bin usr/sbin usr/lib/*aarch64* "$modules"/modules.* "$modules"/kernel/{arch,crypto,lib,net} \
   "$modules"/kernel/drivers/net/{*.ko*,vxlan} "$OUT/root"
+test "$MODULE" = tun || cp -a --parents "$modules/kernel/drivers/net/$MODULE" "$OUT/root"
 cd "$OUT/root"
 dpkg-deb --fsys-tarfile "$PACKAGE" | tar -x ./usr/bin ./usr/lib/cni
 ln -s usr/bin usr/sbin usr/lib .
@@ -56,6 +58,7 @@ mount -t sysfs sysfs /sys
 mount -t devtmpfs dev /dev
 mount -t tmpfs run /run
 ln -s /run /var/run
+modprobe $MODULE
 on() {
   host=$1; shift
   NETNODE_NAME=$host NETNODE_STATE_DIR=/run/$host NETNODE_SOCKET=/run/$host.sock nsenter -n/run/netns/$host "$@"
@@ -89,6 +92,8 @@ ip netns exec server httpd -h /srv
 retry ip netns exec client wget -q -O /run/file http://server/file
 cmp /srv/file /run/file
 echo "the container on b fetched http://server/file from the container on a"
+on b netdbctl status | grep -F 'on (WireGuard)'
+ip -n b -details link show nn-wg | grep -w $MODULE
 
 ip netns add pod
 echo '{"cniVersion":"1.0.0","name":"web"}' |
@@ -105,14 +110,18 @@ fn run(shell: &Shell) -> Result<Verdict> {
     let debian = debian_root::arm64(shell)?;
     dist::stage(shell, Arch::Aarch64, !shell.long())?;
     let package = dist::debian(shell, Arch::Aarch64, !shell.long())?;
-    for (cpu, flavour) in MACHINES {
+    for (cpu, flavour, module) in MACHINES {
         let out = tempfile::tempdir()?;
         let out = out.path();
         fs::create_dir(out.join("root"))?;
-        fs::write(out.join("root/test"), format!("{TEST_SCRIPT}\necho {PASSED}\n"))?;
+        fs::write(
+            out.join("root/test"),
+            format!("MODULE={module}\n{TEST_SCRIPT}\necho {PASSED}\n"),
+        )?;
         let mut pack = Command::new("bash");
         pack.args(["-euo", "pipefail", "-c", PACK_SCRIPT]).env("FLAVOUR", flavour);
-        shell.run(pack.env("DEBIAN", &debian).env("PACKAGE", &package).env("OUT", out))?;
+        pack.env("MODULE", module).env("DEBIAN", &debian).env("PACKAGE", &package);
+        shell.run(pack.env("OUT", out))?;
         boot(shell, cpu, out)?;
     }
     Ok(Verdict::Passed)
