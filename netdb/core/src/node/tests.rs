@@ -97,6 +97,30 @@ fn a_late_joiner_receives_the_rows_in_chunks() {
 }
 
 #[test]
+fn a_late_joiner_asks_another_peer_if_its_peer_dies_during_the_copy() {
+    let mut net = Net::new(3);
+    for index in 0..2 {
+        net.call(index, |node, now| node.attach(now, &name("net"))).unwrap();
+    }
+    net.run(Duration::from_secs(1));
+    for n in 0..3000 {
+        net.write(0, Lifetime::Cluster, &n.to_string(), Operation::Create, &[1; 100]).unwrap();
+    }
+    // The overwritten row leaves a gap in the first chunk.
+    net.write(0, Lifetime::Cluster, "5", Operation::Update, b"v").unwrap();
+    net.run(Duration::from_secs(5));
+    let served = |net: &Net, index| net.node(index).stats().chunks_served;
+    let before = served(&net, 0);
+    net.call(2, |node, now| node.attach(now, &name("net"))).unwrap();
+    net.until(Duration::from_secs(5), |net| !net.values(2).is_empty());
+    let peer = usize::from(served(&net, 0) == before);
+    net.hosts[peer].node = None;
+    // There is time for one pull to time out, but not for two.
+    let took = net.until(Duration::from_secs(9), |net| net.values(2).len() == 3000);
+    assert!(took > Duration::from_secs(1), "the copy was not interrupted");
+}
+
+#[test]
 fn a_node_that_attaches_gets_a_limited_number_of_recent_writes_without_a_comparison() {
     let mut net = Net::new(2);
     net.call(0, |node, now| node.attach(now, &name("net"))).unwrap();
