@@ -140,6 +140,7 @@ fn table_commands_accept_a_networks_name_in_place_of_its_id() {
         assert!(host.ok(&format!("{line} --jsonl")).contains(id), "{line}");
     }
     assert!(host.ok("table dump shop --raw").contains(id));
+    assert!(host.ok("debug --network shop --json").contains(id));
     // A scope's own name takes precedence, so a network with the same name is shown by its ID.
     host.ok("scope attach blue --wait");
     let blue = host.ok("network create --subnet 10.8.0.0/24 blue");

@@ -5,7 +5,9 @@ use netnode_api::{
     debug::{Debug, NetworkDebug},
 };
 
-use super::{heading, host_name, print_items, print_json, sync_state_cell};
+use super::{
+    heading, host_name, print_items, print_json, scope_names::ScopeNames, sync_state_cell,
+};
 use crate::{
     Io,
     failure::Failure,
@@ -27,8 +29,16 @@ pub(super) async fn debug(
 ) -> Result<(), Failure> {
     let mut debug = client.debug().await?;
     if let Some(wanted) = network {
-        debug.networks.retain(|network| network.name == wanted);
-        debug.timers.retain(|timer| timer.network.as_deref() == Some(wanted));
+        let (mut scope, mut names) = (wanted.to_owned(), ScopeNames::default());
+        for network in &debug.networks {
+            let mut shown = network.name.clone();
+            names.rename(client, &mut shown).await;
+            if shown == wanted {
+                scope.clone_from(&network.name);
+            }
+        }
+        debug.networks.retain(|network| network.name == scope);
+        debug.timers.retain(|timer| timer.network.as_ref() == Some(&scope));
         if debug.networks.is_empty() {
             let message = format!(
                 "this host is not attached to network {wanted}; run `netdbctl scope ls` to list the attached networks"
