@@ -50,7 +50,7 @@ fuzz_target!(init: seeds::plant(seeds), |input: &[u8]| {
     match kind % KINDS {
         MEMBER => connect(false, &Changes::read(input)),
         JOINER => connect(true, &Changes::read(input)),
-        ANSWERER => answer(&Changes::read(input)),
+        ANSWERER => answer(&Changes::read(input).for_a_server()),
         REQUEST => request(input),
         WELCOME => welcome(input),
         _ => {}
@@ -89,6 +89,11 @@ impl<'a> Changes<'a> {
             }
         }
         changes
+    }
+
+    /// Keeps the changes that a server can make. Its reply is shorter than a hello, and it sends no first message.
+    fn for_a_server(self) -> Self {
+        Self { head: self.head.get(..REPLY).unwrap_or(self.head), first: &[], ..self }
     }
 
     /// Whether the fuzzer leaves the handshake unmodified, in which case the handshake must succeed.
@@ -254,6 +259,10 @@ fn seeds() -> Vec<Vec<u8>> {
         for answer in [admitted.as_slice(), &refused, &told] {
             seeds.push(of(kind, &[(4, &ready), (4, answer)]));
         }
+    }
+    let past_the_reply = [[0; REPLY].as_slice(), &[1]].concat();
+    for ineffective in [(0, past_the_reply.as_slice()), (1, b"early")] {
+        seeds.push(of(ANSWERER, &[ineffective, (4, &ready), (4, &admitted)]));
     }
     let host = &past().peer;
     let request = Node::join_request(&host.name, host.addr, at(past().end).wall);
