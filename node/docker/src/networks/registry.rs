@@ -35,8 +35,9 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_mins(2);
 const CREATION_TIMEOUT: Duration = Duration::from_mins(1);
 /// The maximum number of retries when another host is creating the same network.
 const MAX_CREATE_RETRIES: usize = 10;
-/// How long to wait for the claims of other hosts, which may be off, before lost networks are restored.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the claims of other hosts, which may be off, before lost networks are restored. If the
+/// first request for a running host's rows gets no answer, the store repeats it only after five seconds.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The networks that are being created.
 #[derive(Debug, Default)]
@@ -214,7 +215,7 @@ impl Registry {
             }
             env.local_node().await?;
             while started.elapsed() < SYNC_TIMEOUT && !tables::is_synced(env).await? {
-                tokio::time::sleep(SYNC_TIMEOUT / 20).await;
+                tokio::time::sleep(SYNC_TIMEOUT / 40).await;
             }
             if !admission::belongs_to_others(
                 &snapshot::cluster(env).await?,
